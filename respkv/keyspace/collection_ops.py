@@ -82,7 +82,7 @@ class CollectionOps(WriteTxn):
             return None
         if root.due_ms or 0 < placeholder.expire_ms <= self.now_ms:
             return None
-        # An object reports only its first change.
+        # A reused object skips `_begin_write`, which tells watches, blocked clients and the observer of a change.
         return None if self.observer is not None or key in changes.pending_watches or key in self.awaited else value
 
     def any_collection(self, key: bytes, *, whole: bool = True) -> Collection | None:

@@ -299,6 +299,7 @@ class NodeCore:
                 node,
                 send=peers.send,
                 wake=partial(self.scheduler.wake, shard.id),
+                wake_reads=self.scheduler.wake_reads,
                 peer_version=peers.version_of,
                 peer_knows=peers.knows,
                 backlog=NodeBacklog(

@@ -7,7 +7,7 @@ acknowledgements, and the replies to writes that need no other node. The handle 
 marked dirty in the same way. An iteration without a dirty replica or journal records only forwards and replies.
 
 Until an iteration has applied its entries, a call of `Scheduler.schedule` has no effect, because all output is sent
-after that. The next iteration is scheduled only if work is left: a dirty replica or remote handle, or what
+after that. The next iteration is scheduled only if work is left: a dirty replica or handle, a new read, or what
 `Server.end_iteration` finds.
 """
 
@@ -66,6 +66,7 @@ class Scheduler:
         self._fatal = fatal
         self._dirty: list[Replica] = []
         self._dirty_remote: dict[int, None] = {}  # an ordered set of shard numbers
+        self._with_reads: dict[ShardHandle, None] = {}
         self._scheduled = False  # stays true during `run`, until only output is left
 
     def wake(self, shard: int) -> None:
@@ -77,6 +78,12 @@ class Scheduler:
         elif not replica.dirty:
             replica.dirty = True
             self._dirty.append(replica)
+            self.schedule()
+
+    def wake_reads(self, handle: ShardHandle) -> None:
+        """Schedules a call of `run` for the waiting reads of `handle`, which make only a leader dirty."""
+        if handle not in self._with_reads:
+            self._with_reads[handle] = None
             self.schedule()
 
     def forget(self, replica: Replica) -> None:
@@ -100,6 +107,10 @@ class Scheduler:
         node = self._node
         try:
             node.server.begin_iteration()
+            if self._with_reads:
+                handles, self._with_reads = self._with_reads, {}
+                for handle in handles:
+                    handle.forward_reads()
             if self._dirty or node.journal.has_records:
                 self._run_replicas()
             else:
@@ -108,7 +119,7 @@ class Scheduler:
                 node.peers.flush()
                 node.server.send_replies()  # push messages must precede the commands that `end_iteration` resumes
             self._scheduled = False
-            if self._dirty or self._dirty_remote:
+            if self._dirty or self._dirty_remote or self._with_reads:
                 self.schedule()
             node.peers.flush()
         except Exception as error:  # noqa: BLE001 - after a failed apply the state cannot be trusted

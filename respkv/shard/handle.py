@@ -96,6 +96,7 @@ class ShardHandle:
 
     Args:
         wake: schedules a call of `pump`.
+        wake_reads: schedules a call of `forward_reads` on its argument.
         peer_version: returns the highest cluster version that a peer supports, or 0 if it is not connected.
         backlog: reports the replies that the node has yet to deliver.
         restore: sends the command that pushes back an undelivered element to the shard that owns its key.
@@ -114,6 +115,7 @@ class ShardHandle:
         *,
         send: Send,
         wake: Callable[[], None],
+        wake_reads: Callable[[ShardHandle], None],
         peer_version: Callable[[str], int],
         peer_knows: PeerKnows,
         backlog: Backlog,
@@ -168,6 +170,7 @@ class ShardHandle:
             budget,
             send=send,
             wake=wake,
+            wake_reads=partial(wake_reads, self),
             has_intact_copy=self.has_intact_copy,
         )
         self._outcome_server = OutcomeServer(node, leadership, self._unanswered_batches)
@@ -435,7 +438,7 @@ class ShardHandle:
             self.wake()
 
     def pump(self) -> None:
-        """Proposes or forwards the open batch and serves pending reads. Call it once per event loop iteration."""
+        """Proposes or forwards the open batch and serves pending reads."""
         self.leadership.review()
         if self.budget.is_contended or self.inflight.held:
             self.turns.advance()
@@ -443,6 +446,13 @@ class ShardHandle:
         if not leads and (self.batcher.callers or self.inflight.queue or self.reads.waiting):
             self.forwarding.forward_all(self._node)
         self.reads.advance_large()
+
+    def forward_reads(self) -> None:
+        """Forwards the waiting reads without involving the replica. Any other work is left to `pump`."""
+        if self.leads or self.batcher.callers or self.inflight.queue:
+            self.wake()
+        else:
+            self.forwarding.forward_all(self._node)
 
     def tick(self) -> None:
         """Fails overdue batches and reads, and triggers retries. Call it a few times per second."""

@@ -242,7 +242,7 @@ def reads_of_two_epochs_batched(replace: Replace) -> None:
 
 @mutation("rule 23: a read joins a batch of a later epoch")
 def read_joins_later_epoch(replace: Replace) -> None:
-    replace(reads, "_may_join", lambda read, _batch, clients: read.caller.client in clients)
+    replace(reads, "_may_join", lambda read, _batch, clients: read.sender in clients)
 
 
 @mutation("rule 24: a new leader proposes plain SETs at once")

@@ -48,6 +48,7 @@ def lone_handle(shard, node, *, send, clock, wake=_ignore, tunables=DEFAULT_TUNA
         node,
         send=send,
         wake=wake,
+        wake_reads=lambda handle: handle.wake(),
         peer_version=lambda _peer: FIRST_VERSION,
         peer_knows=lambda _peer, message_type: Greeting().knows(message_type),
         backlog=Backlog(),

@@ -53,6 +53,9 @@ class Executor(Protocol):
     def execute_backlog(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
         """Executes commands that had to wait. Returns those that have to wait again."""
 
+    def resume_reads(self) -> None:
+        """Continues with the pending reads that have waited for their clients to consume earlier replies."""
+
     def count_error(self, args: Sequence[bytes], error: RespError) -> None:
         """Records that a command was answered with an error."""
 
@@ -246,6 +249,8 @@ class Connection(asyncio.Protocol):
         self.writer.memory.track(self)
 
     def resume_writing(self) -> None:
+        if self.reply_queue:
+            self.executor.resume_reads()
         self.resume(WRITE_BLOCKED)
 
     # -- commands

@@ -65,6 +65,7 @@ class CommandRunner:
     ) -> None:
         self.arrived: list[Connection] = []
         self.pending_bytes_max = 0
+        self.resume_reads = batched.resume_reads
         self._batched = batched
         self._planner = planner
         self._general = general

@@ -299,7 +299,7 @@ class ForwardServer:
             elif token and now() > until and not is_cheap(args):
                 budget.note_contention()
                 caller.cut(token)
-            elif self._reads.add_plain(caller, token, args, began_at):
+            elif self._reads.add_by_shortcut(caller, token, args, began_at):
                 continue
             else:
                 self._reads.add(caller, token, args)

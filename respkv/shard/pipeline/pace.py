@@ -29,7 +29,7 @@ class BatchPacer:
         self._until = 0.0
 
     def poll(self, batched: int) -> None:
-        """Updates `holds`. Call it at the start of each loop iteration with the number of unproposed writes."""
+        """Updates `holds`. Call it before replicas are pumped, with the number of unproposed writes."""
         complete = batched >= self._recent_batch_size > 0 and self._consecutive_batches < TRUSTED
         if complete or batched < self._batched + _NEW_WRITES_MIN:
             self.holds = False

@@ -38,7 +38,7 @@ class Read:
         finish(self.caller)
 
     def leave_shared_caller(self) -> None:
-        """Must precede its move to a batch, whose callers all wait for the batch's outcome."""
+        """Gives it a caller of its client alone, because all callers of a batch wait for the batch's outcome."""
         former = self.caller
         self.caller, self.token = former.separate(self.token)
         self.caller.pending += 1

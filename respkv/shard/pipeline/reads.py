@@ -47,7 +47,7 @@ from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.pending_read import LargeReads, Read
-from respkv.shard.pipeline.plain_reads import NOT_PLAIN, read_plain
+from respkv.shard.pipeline.read_shortcuts import NO_SHORTCUT, read_by_shortcut
 from respkv.shard.protocol.large_values import attach_parts
 from respkv.shard.protocol.messages import (
     APPLIED,
@@ -144,6 +144,7 @@ class Reads:
         *,
         send: Send,
         wake: Callable[[], None],
+        wake_reads: Callable[[], None],
         has_intact_copy: Callable[[Damaged], bool],
     ) -> None:
         self.waiting: list[Read] = []
@@ -158,6 +159,7 @@ class Reads:
         self._budget = budget
         self._send = send
         self._wake = wake
+        self._wake_reads = wake_reads
         self._has_intact_copy = has_intact_copy
         self._large_reads = LargeReads(self._on_corruption)
         self._asked_at = float("-inf")
@@ -184,18 +186,18 @@ class Reads:
         elif result is ReadResult.TAKEN_BACK:
             finish(caller)
 
-    def add_plain(self, caller: Caller, token: int, args: list[bytes], now: float) -> bool:
+    def add_by_shortcut(self, caller: Caller, token: int, args: list[bytes], now: float) -> bool:
         """A shortcut of `add` for a read that had arrived by `now`. Returns False if it has done nothing."""
         if self.waiting or self._leadership.lease.lease_until <= now:
             return False
         try:
-            reply = read_plain(self._state, args, now, only_get=self._budget.is_contended)  # `add` measures costs
+            reply = read_by_shortcut(self._state, args, now, only_get=self._budget.is_contended)  # `add` measures costs
         except ReadTooSlow:
             self._budget.note_slow_read(args, caller.on_cost)
             return False
         except Exception:  # noqa: BLE001 - `add` executes the command again and handles the failure
             return False
-        if reply is NOT_PLAIN:
+        if reply is NO_SHORTCUT:
             return False
         caller.put(token, reply)
         return True
@@ -213,7 +215,7 @@ class Reads:
         if self._state.fetcher.is_cold or (self.waiting and self.waiting[-1].is_paced):
             read.is_paced = True
         self.waiting.append(read)
-        self._wake()
+        self._wake_reads()
 
     def add_cold(self, caller: Caller, token: int, args: list[bytes], fetch: Fetch) -> None:
         """Submits a read whose first attempt has raised `ColdRead` with `fetch`."""
@@ -231,10 +233,10 @@ class Reads:
     def _answer(self, read: Read, machine: Machine) -> ReadResult:
         """Tries to answer a read from the applied state. A large value is read in pieces."""
         try:
-            value: Any = NOT_PLAIN
+            value: Any = NO_SHORTCUT
             if read.fetch is not None:
-                value = read_plain(self._state, read.args, self._batcher.now(), only_get=True)
-            if value is not NOT_PLAIN:
+                value = read_by_shortcut(self._state, read.args, self._batcher.now(), only_get=True)
+            if value is not NO_SHORTCUT:
                 read.answer(value)
             elif (large := machine.large_value(read.args)) is not None:
                 self._start(read, large)
@@ -475,10 +477,9 @@ class Reads:
             groups = list(map(self._without_costly, groups))
         is_connected = True
         for group in filter(None, groups):
-            slot_epoch, of_epoch = next(groupby(group, _SLOT_EPOCH))
-            first = list(of_epoch)
+            first = _by_epoch(group)[0]
             request, commands = next_request(), list(map(_ARGS, first))
-            message = ReadRequest(self._leadership.shard, request, term, commands, slot_epoch)
+            message = ReadRequest(self._leadership.shard, request, term, commands, first[0].slot_epoch)
             if is_connected := is_connected and self._send(name, message.wire()):
                 self.asked[request] = _InFlight(request, name, term, list(first), first[0].is_separate)
             self.waiting += group[len(first) :] if is_connected else group
@@ -537,7 +538,7 @@ class Reads:
             require_count(content, len(reads), least=0)
         del self.asked[request]
         if self.waiting:
-            self._wake()
+            self._wake_reads()
         if status == REFUSED:
             self._leadership.refused(name, content)
             self._requeue(reads)

@@ -186,7 +186,7 @@ def can_run(args: list[bytes]) -> bool:
 
 
 @cache
-def plain_reads() -> dict[bytes, Spec]:
+def reads_of_plain_keys() -> dict[bytes, Spec]:
     """Returns, by upper-case name, the reads that use only their keys, which directly follow the name."""
     return {
         name: spec
@@ -199,7 +199,7 @@ def can_read(args: list[bytes]) -> bool:
     """Whether `args` is a read-only command or operation."""
     if args[0] == BY_OP and not (args := command_of(args)[1]):
         return False
-    if (spec := plain_reads().get(args[0])) is not None:
+    if (spec := reads_of_plain_keys().get(args[0])) is not None:
         return spec.arity_ok(len(args))
     if args[0] in OPERATIONS:
         return OPERATIONS[args[0]].is_read(args)

@@ -138,6 +138,14 @@ def test_a_forwarded_command_involves_no_other_shard_and_no_journal(command: str
         assert len(events) < 5  # the timers may cause a few
 
 
+def test_a_forwarded_read_does_not_involve_the_local_replica() -> None:
+    with Sim() as sim:
+        client, events = sim.connect("b"), []
+        record(events, pumped=(sim.replica("b"), "pump"))
+        assert [client("GET k") for _ in range(20)] == [None] * 20
+        assert len(events) < 10  # heartbeats cause a few
+
+
 def test_appendfsync_no_skips_the_sync_in_the_loop_iteration(sim: Sim) -> None:
     client, journal = sim.client("a"), sim["a"].journal
     for policy in ("no", "always", "no"):

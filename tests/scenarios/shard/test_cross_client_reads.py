@@ -72,3 +72,16 @@ def test_a_node_that_becomes_the_leader_answers_the_reads_that_it_had_forwarded(
         sim.transfer(0, "b")
         assert [reader.outcome() for reader in readers] == [b"v"] * 3
         assert not batches_at(sim, "b")
+
+
+def test_the_reads_of_a_slow_client_are_forwarded_as_soon_as_it_has_caught_up():
+    with Sim(nodes=2, replicas=1) as sim:
+        sim.call("a", [b"SET", b"k", bytes(2 << 20)])
+        client, reads = sim.connect("b"), sim.handle("b").reads
+        client.socket.stop_reading()
+        client.send(*["GET k"] * 4)
+        sim.run(0.5)
+        assert reads.waiting
+        client.socket.resume_reading()
+        sim.run(0.005)
+        assert not reads.waiting

@@ -190,14 +190,14 @@ def test_the_reads_that_a_node_forwards_together_are_spread_over_loop_iterations
             sim.handle("a").batcher,
             sim.replica("a").machine,
         )
-        bursts, read, now = [0], machine.read, batcher.now
+        bursts, read, now = [0], machine.answer, batcher.now
 
         def slow_read(*args, **options):
             bursts[-1] += 1
             asyncio.get_running_loop().call_soon(bursts.append, 0)
             return read(*args, **options)
 
-        machine.read, batcher.now = slow_read, lambda: now() + 0.004 * sum(bursts)
+        machine.answer, batcher.now = slow_read, lambda: now() + 0.004 * sum(bursts)
         sim["b"].pause(0.05)  # so that it forwards all reads in one request
         for wire in wires:
             wire.send("HGETALL h")

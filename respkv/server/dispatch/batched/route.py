@@ -264,6 +264,11 @@ class BatchedRoute:
         handle.reads.wait(batch, batch.add_read(connection, args), read)
         return b""
 
+    def resume_reads(self) -> None:
+        for handle in self._router.handles:
+            if handle.reads.waiting:
+                handle.wake()
+
     def _wait_for_disk(
         self, connection: Connection, command: KeyedCommand | None, args: list[bytes], cold: ColdRead
     ) -> bytes:
