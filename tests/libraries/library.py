@@ -1,10 +1,20 @@
-"""Runs the program of one library, and follows its progress."""
+"""Runs the program of one library, and follows its progress.
+
+| a line of its output      | means                                                                   |
+| ------------------------- | ----------------------------------------------------------------------- |
+| `done`                    | a job has succeeded                                                     |
+| `stored KEY VALUE`        | the write of this string was acknowledged, and nothing will change it   |
+| `locked` and `unlocking`  | one of its threads has taken their common lock, or is about to free it  |
+| `wrong TEXT`              | the job has seen a result that no fault excuses                         |
+| anything else             | the library has raised this error                                       |
+"""
 
 from __future__ import annotations
 
 import subprocess
 import threading
 from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -21,25 +31,42 @@ DEFAULT_TIMEOUT: dict[str, Any] = {"CLUSTER_TIMEOUT_MS": str(load(environ={}).cl
 class Library:
     """One running library. `errors` counts the errors it has raised since the last poll."""
 
-    def __init__(self, command: list[str], log: Path) -> None:
-        self.done = 0
+    def __init__(self, command: list[str], log: Path, cwd: Path = HERE, env: Mapping[str, str] | None = None) -> None:
+        self.done = self.locks_taken = 0
+        self.stored: dict[str, str] = {}
+        self.violations: list[str] = []
         self.errors: Counter[str] = Counter()
         with log.open("wb") as stderr:
-            self.process = subprocess.Popen(command, cwd=HERE, stdout=subprocess.PIPE, stderr=stderr, text=True)
-        threading.Thread(target=self._read, daemon=True).start()
+            self.process = subprocess.Popen(command, cwd=cwd, env=env, stdout=subprocess.PIPE, stderr=stderr, text=True)
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
 
     def _read(self) -> None:
         assert self.process.stdout is not None
+        is_locked = False
         for line in self.process.stdout:
-            if line == "done\n":
-                self.done += 1
-            else:
-                self.errors[line.strip()[:160]] += 1
-        self.errors["the program has ended"] += 1
+            match line.split() if line.endswith("\n") else []:  # a kill can cut the last line short
+                case []:
+                    pass
+                case ["done"]:
+                    self.done += 1
+                case ["stored", key, value]:
+                    self.stored[key] = value
+                case ["locked"]:
+                    if is_locked:
+                        self.violations.append("a lock has two holders")
+                    is_locked, self.locks_taken = True, self.locks_taken + 1
+                case ["unlocking"]:
+                    is_locked = False
+                case ["wrong", *_]:
+                    self.violations.append(line.strip())
+                case _:
+                    self.errors[line.strip()[:160]] += 1
 
     def end(self) -> None:
         self.process.kill()
         self.process.wait()
+        self._reader.join(1.0)  # a child process may keep the pipe open
 
 
 Libraries = dict[str, Library]
@@ -50,6 +77,9 @@ def wait_for_progress(libraries: Libraries) -> dict[str, dict[str, int]]:
     wanted = {name: library.done + JOBS for name, library in libraries.items()}
 
     def stuck() -> dict[str, Counter[str]]:
+        for name, library in libraries.items():
+            assert not library.violations, (name, library.violations[:5])
+            assert library.process.poll() is None, f"{name} has ended: {library.errors}"
         return {name: library.errors for name, library in libraries.items() if library.done < wanted[name]}
 
     try:

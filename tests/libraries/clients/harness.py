@@ -1,0 +1,84 @@
+"""The faults and checks that all clients go through."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+import pytest
+
+from tests.libraries.clients.site import PASSWORDS, Site
+from tests.libraries.library import Libraries, Library, wait_for_progress
+
+MODES = ("standalone", "sentinel", "cluster")
+
+each_site = pytest.mark.parametrize(
+    ("settings", "shards"), [("default", 1), ("default", 3), ("manual", 1), ("manual", 3)]
+)
+
+
+@dataclass(frozen=True)
+class Client:
+    """A client's program.
+
+    Attributes:
+        needs_its_node: the modes in which it makes no progress while a node is down.
+        takes_locks: it must report locks.
+    """
+
+    name: str
+    command: Sequence[object]
+    modes: Sequence[str] = MODES
+    needs_its_node: Sequence[str] = ("standalone",)
+    takes_locks: bool = False
+
+
+def run_through_faults(site: Site, settings: str, clients: Sequence[Client]) -> None:
+    """Runs each client in all its modes at once. It may see errors during a fault, and must recover by itself."""
+    running: Libraries = {}
+    failing_over: Libraries = {}
+    with ExitStack() as stack:
+        for client in clients:
+            for mode in client.modes:
+                name, command = f"{client.name}-{mode}", [*map(str, client.command), mode, settings, site.network]
+                library = Library(command, site.directory / f"{name}.log", site.directory, os.environ | PASSWORDS)
+                stack.callback(library.end)
+                running[name] = library
+                wait_for_progress({name: library})  # programs that start together would starve the nodes of CPU
+                if mode not in client.needs_its_node:
+                    failing_over[name] = library
+        errors = wait_for_progress(running)
+        assert not errors, f"before any fault: {errors}"
+        site.leader(0).kill()
+        _report("while the leader was dead", failing_over)
+        site.start()
+        _report("after the leader's restart", running)
+        for node in site.nodes:
+            assert node.stop() == 0
+            _report(f"while {node.name} was stopped", failing_over)
+            site.start()
+            _report(f"after the restart of {node.name}", running)
+        site.add_shard()
+        _report("during shard add", running)
+    for client in clients:
+        for mode in client.modes:
+            _check(site, client, running[f"{client.name}-{mode}"])
+
+
+def _report(when: str, libraries: Libraries) -> None:
+    try:
+        for name, errors in wait_for_progress(libraries).items():
+            print(f"{name}, {when}: {errors}")
+    except AssertionError as error:
+        error.add_note(when)
+        raise
+
+
+def _check(site: Site, client: Client, library: Library) -> None:
+    assert not library.violations, client.name
+    assert library.stored, f"{client.name} has reported no writes"
+    assert library.locks_taken or not client.takes_locks, f"{client.name} has reported no locks"
+    found = dict(zip(library.stored, site.nodes[0].call("MGET", *library.stored), strict=True))
+    assert {key: value for key, value in library.stored.items() if found[key] != value.encode()} == {}, "lost writes"
