@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 
 HOST: Final = "127.0.0.1"
 LOG: Final = "respkv.log"
+# Temporary directories are often on a small tmpfs, where the default headroom would reject every write.
+_TEMPORARY_OPTIONS: Final = {"disk-headroom-bytes": "16mb", "journal-segment-bytes": "4mb"}
 _TRIES: Final = 5  # attempts with new ports, in case another process takes one first
 _POLL_S: Final = 1.0
 _LOADING: Final = b"0"
@@ -85,6 +87,8 @@ class Server:
         self._picks_sentinel_port = sentinel_port is True
         self.sentinel_port = 0 if self._picks_sentinel_port else sentinel_port or 0
         self._options = {name.replace("_", "-"): _text(value) for name, value in options.items() if value is not None}
+        if self._is_temporary and "include" not in self._options:  # flags would override an included file
+            self._options = _TEMPORARY_OPTIONS | self._options
         self._picks_port = port == 0
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None

@@ -16,6 +16,7 @@ import redis
 
 import respkv
 from respkv.tunables import TUNABLES_VARIABLE
+from tests.crash.isolated import isolated, unavailable_reason
 from tests.support.cluster import ROOT, wait_until
 
 pytest_plugins = ["pytester"]
@@ -315,3 +316,19 @@ def test_fixtures_keep_settings_and_users_between_tests(pytester: pytest.Pyteste
         """
     )
     pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=2)
+
+
+@pytest.mark.slow
+def test_a_temporary_server_accepts_writes_on_a_small_file_system(tmp_path: Path) -> None:
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    program = (
+        "import respkv, time\n"
+        "with respkv.Server() as server:\n"
+        "    for number in range(20):\n"
+        "        server.client().set(number, bytes(200_000))\n"
+        "        time.sleep(0.02)  # the node polls the free space\n"
+    )
+    on_tmpfs = ["sh", "-c", 'mount -t tmpfs -o size=64m tmpfs "$0" && TMPDIR="$0" exec "$@"', str(tmp_path)]
+    done = subprocess.run(isolated([*on_tmpfs, sys.executable, "-c", program]), capture_output=True, check=False)
+    assert done.returncode == 0, done.stderr
