@@ -13,7 +13,7 @@ override `respkv_options`.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
@@ -67,6 +67,12 @@ def respkv_client(respkv_server: Server) -> Iterator[redis.Redis]:
 
 
 @pytest.fixture
+def respkv_url(respkv_server: Server, respkv_client: redis.Redis) -> str:
+    """The URL of the server, which is reset as for `respkv_client`."""
+    return respkv_server.url
+
+
+@pytest.fixture
 def respkv_async_client(request: pytest.FixtureRequest, respkv_server: Server, respkv_client: redis.Redis) -> Any:
     """A `redis.asyncio.Redis` for a test that runs under pytest-asyncio or AnyIO, reset like `respkv_client`.
 
@@ -84,8 +90,8 @@ def respkv_async_client(request: pytest.FixtureRequest, respkv_server: Server, r
 
 @pytest.fixture
 async def _respkv_anyio_client(respkv_server: Server) -> AsyncIterator[redis.asyncio.Redis]:
-    async with aclosing(respkv_server.async_client()) as client:
-        yield client
+    yield (client := _async_client_of(respkv_server))
+    await _close(client)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -96,8 +102,8 @@ def pytest_configure(config: pytest.Config) -> None:
     class AsyncioFixtures:
         @import_module("pytest_asyncio").fixture  # type: ignore[untyped-decorator]
         async def _respkv_asyncio_client(self, respkv_server: Server) -> AsyncIterator[redis.asyncio.Redis]:
-            async with aclosing(respkv_server.async_client()) as client:
-                yield client
+            yield (client := _async_client_of(respkv_server))
+            await _close(client)
 
         @import_module("pytest_asyncio").fixture  # type: ignore[untyped-decorator]
         def _respkv_asyncio_client_beside_anyio(self, respkv_server: Server) -> Iterator[redis.asyncio.Redis]:
@@ -105,9 +111,9 @@ def pytest_configure(config: pytest.Config) -> None:
             synchronous, because AnyIO might run an asynchronous one on another event loop."""
             import asyncio
 
-            loop, client = asyncio.get_event_loop(), respkv_server.async_client()
+            loop, client = asyncio.get_event_loop(), _async_client_of(respkv_server)
             yield client
-            loop.run_until_complete(client.aclose())
+            loop.run_until_complete(_close(client))
 
     config.pluginmanager.register(AsyncioFixtures(), _ASYNCIO_FIXTURES)
 
@@ -121,6 +127,32 @@ def _respkv_running(request: pytest.FixtureRequest) -> None:
         server = request.getfixturevalue("respkv_server")
         if isinstance(server, Server):  # a project may override the fixture
             server.start()
+
+
+def _async_client_of(server: Server) -> redis.asyncio.Redis:
+    """Returns a client whose connections close with the event loop that has opened them.
+
+    Starlette's TestClient runs the application on loops of its own, and no other loop can use or close their sockets.
+    """
+    closers: list[AsyncIterator[None]] = []
+
+    async def close_with_loop(connection: Any) -> AsyncIterator[None]:
+        try:
+            yield
+        finally:  # a loop finalizes its asynchronous generators before it closes
+            await connection.disconnect(nowait=True)
+
+    async def on_connect(connection: Any) -> None:
+        await connection.on_connect()
+        closers.append(close_with_loop(connection))
+        await anext(closers[-1])
+
+    return server.async_client(redis_connect_func=on_connect)
+
+
+async def _close(client: redis.asyncio.Redis) -> None:
+    with suppress(RuntimeError):  # a connection belongs to another loop, for which this one cannot wait
+        await client.aclose()
 
 
 def _reset_server(client: redis.Redis) -> None:

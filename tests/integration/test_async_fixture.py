@@ -47,6 +47,38 @@ def test_the_client_works_under_each_plugin(
     pytester.runpytest_subprocess(*STRICT, *options).assert_outcomes(passed=3)
 
 
+def test_the_application_may_use_the_client_on_loops_of_its_own(pytester: pytest.Pytester) -> None:
+    """Starlette's TestClient uses such portals: one per request, or one for its `with` block."""
+    pytest.importorskip("anyio")
+    pytest.importorskip("pytest_asyncio")
+    pytester.makepyfile("""
+        import pytest, redis
+        from anyio.from_thread import start_blocking_portal
+
+        @pytest.fixture(scope="module")
+        def lasting():
+            with start_blocking_portal() as portal:
+                yield portal
+
+        def test_one_loop_per_request(respkv_async_client):
+            for count in (1, 2):
+                with start_blocking_portal() as portal:
+                    assert portal.call(respkv_async_client.incr, "visits") == count
+
+        def test_a_loop_that_outlives_the_test(lasting, respkv_async_client):
+            assert lasting.call(respkv_async_client.incr, "visits") == 1
+
+        def test_the_server_alone_keeps_its_keys(respkv_server):
+            with respkv_server.client() as client:
+                assert client.incr("visits") == 2
+
+        def test_the_url_is_that_of_an_empty_server(respkv_url):
+            with redis.Redis.from_url(respkv_url) as client:
+                assert client.incr("visits") == 1
+    """)
+    pytester.runpytest_subprocess(*STRICT).assert_outcomes(passed=4)
+
+
 def test_a_missing_plugin_is_explained(pytester: pytest.Pytester) -> None:
     pytester.makepyfile("def test_it(respkv_async_client): ...")
     result = pytester.runpytest_subprocess("-p", "no:asyncio", "-p", "no:anyio")
