@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 from tests.bench.processes import PeerError, running, wait_until_ready
 from tests.bench.wire import ServerError, ask, ask_info, fields
 from tests.support.certificates import Authority
-from tests.support.cluster import CLUSTER_PORT_OFFSET, TLS_PORT_OFFSET, environment, free_ports
+from tests.support.cluster import CLUSTER_PORT_OFFSET, TLS_PORT_OFFSET, environment, free_ports, wait_until
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 REDIS_8 = REPOSITORY / ".redis-8/bin/redis-server"
@@ -241,6 +241,8 @@ def start_respkv_cluster(
         _configure_tls_ports(code, arguments, [directory / "data" / name for name in files], first + TLS_PORT_OFFSET)
         options |= Authority(directory).node_options() | {"TLS_AUTH_CLIENTS": "no"}
     with _start_respkv(code, directory, arguments, options, ports, shards) as leaders:
+        if shares_port:  # each process opens it only when it is ready
+            wait_until(lambda: _count_listeners(shared_port) == nodes, "all processes listen on the shared port")
         target = _respkv_target(first, ports, leaders, shards, appendfsync)
         yield replace(target, tls_port=first + TLS_PORT_OFFSET if tls else 0, shared_port=shared_port)
 
@@ -249,7 +251,14 @@ def start_respkv_cluster(
 def start_respkv_at(directory: Path, node: int, shards: int, code: Path, tls: bool = False) -> Iterator[Target]:
     """Starts three nodes whose leaders stay in place. The target is the node with this index; 0 leads shard 0."""
     with start_respkv_cluster(directory, shards, "always", code, tls=tls, **FIXED_LEADERS) as target:
-        yield replace(target, port=target.port + node, tls_port=target.tls_port + node if tls else 0)
+        processes = target.processes[node:] + target.processes[:node]  # the first one's time for handshakes is left out
+        yield replace(
+            target, processes=processes, port=target.port + node, tls_port=target.tls_port + node if tls else 0
+        )
+
+
+def _count_listeners(port: int) -> int:
+    return Path("/proc/net/tcp").read_text().count(f":{port:04X} 00000000:0000 0A")
 
 
 def _configure_tls_ports(code: Path, arguments: list[str], files: list[Path], first: int) -> None:
