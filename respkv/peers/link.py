@@ -42,7 +42,7 @@ from respkv.peers.messages import CONTROL_KINDS, HELLO, LEAVING, LEFT, PING, Gre
 from respkv.system.clock import Clock
 
 WRITE_BUFFER_BYTES = 1 << 20
-URGENT_KIND_MAX = 6  # Raft messages up to this kind may overtake a large message; all others keep their order
+URGENT_KIND_MAX = 6  # Raft messages up to this kind may overtake a large message; others keep their order in a shard
 SEND_BUFFER_BYTES_MAX = 1 << 30  # two values of the largest size
 ITERATION_BUDGET = 1024
 
