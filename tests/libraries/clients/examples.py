@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import re
 import shutil
+import textwrap
 from pathlib import Path
 
 from tests.docs.text import DOCS, ROOT
 from tests.support.markdown import section
 
 PAGE = DOCS / "java-dotnet-go.md"
-_MARKER = re.compile(r"^[ \t]*// manual: (.+?)(?:, (standalone|sentinel|cluster))?$", re.MULTILINE)
+_MARKER = re.compile(r"^([ \t]*)(?://|\.\.\.  #) manual: (.+?)(?:, (standalone|sentinel|cluster))?$", re.MULTILINE)
 _PART = re.compile(r"^(?://|#) (Standalone|Sentinel|Cluster|All modes)\n", re.MULTILINE)
 
 
@@ -36,7 +37,8 @@ def with_examples(source: Path, language: str, suffix: str) -> Path:
     """
 
     def fill(marker: re.Match[str]) -> str:
-        return re.sub(r'"[^"\n]*10\.0\.0\.[^"\n]*"', r"local(\g<0>)", example(marker[1], language, marker[2]))
+        code = textwrap.indent(example(marker[2], language, marker[3]), marker[1])
+        return re.sub(r'"[^"\n]*10\.0\.0\.[^"\n]*"', r"local(\g<0>)", code)
 
     copy = shutil.copytree(source, ROOT / "build/libraries" / source.name, dirs_exist_ok=True)
     for path in source.rglob(f"*{suffix}"):
