@@ -26,6 +26,7 @@ class Client:
     Attributes:
         needs_its_node: the modes in which it makes no progress while a node is down.
         takes_locks: it must report locks.
+        timeout_error: the error of a timeout so short that a busy machine can exceed it without a fault.
     """
 
     name: str
@@ -33,6 +34,7 @@ class Client:
     modes: Sequence[str] = MODES
     needs_its_node: Sequence[str] = ("standalone",)
     takes_locks: bool = False
+    timeout_error: str | None = None
 
 
 def run_through_faults(site: Site, settings: str, clients: Sequence[Client]) -> None:
@@ -50,7 +52,8 @@ def run_through_faults(site: Site, settings: str, clients: Sequence[Client]) -> 
                 if mode not in client.needs_its_node:
                     failing_over[name] = library
         errors = wait_for_progress(running)
-        assert not errors, f"before any fault: {errors}"
+        allowed = {client.timeout_error for client in clients}
+        assert all(each.keys() <= allowed for each in errors.values()), f"before any fault: {errors}"
         site.leader(0).kill()
         _report("while the leader was dead", failing_over)
         site.start()

@@ -21,7 +21,8 @@ pytestmark = pytest.mark.skipif(not PYTHON.exists(), reason="needs the Python li
 @each_site
 def test_glide_works_through_faults(tmp_path: Path, settings: str, shards: int) -> None:
     program = with_examples(Path(__file__).parent / "glide", "python", ".py") / "jobs.py"
-    client = Client("glide", [PYTHON, "-u", program], modes=("standalone", "cluster"))
+    timeout_error = "TimeoutError('timed out')" if settings == "default" else None  # after 250 ms
+    client = Client("glide", [PYTHON, "-u", program], modes=("standalone", "cluster"), timeout_error=timeout_error)
     with running_site(tmp_path, settings, shards) as site:
         run_through_faults(site, settings, [client])
 

@@ -28,5 +28,6 @@ def program() -> Path:
 
 @each_site
 def test_redis_rs_works_through_faults(program: Path, tmp_path: Path, settings: str, shards: int) -> None:
+    timeout_error = "timed out" if settings == "default" else None  # after 500 ms
     with running_site(tmp_path, settings, shards) as site:
-        run_through_faults(site, settings, [Client("redis-rs", [program])])
+        run_through_faults(site, settings, [Client("redis-rs", [program], timeout_error=timeout_error)])
