@@ -1,7 +1,7 @@
-"""Sends the handshakes of the Java, .NET and Go clients, and checks the parts of the replies that each client reads.
+"""Replays the handshakes of StackExchange.Redis 3.1, which no test runs, and checks the replies that it reads.
 
-The commands are those of Jedis 5.2, Lettuce 6.5, Redisson 3.52, StackExchange.Redis 3.1 and rueidis 1.0. A client
-starts from the last node, which leads nothing if there is one shard, and then uses only the addresses in the replies.
+The client starts from the last node, which leads nothing if there is one shard, and then uses only the addresses in the
+replies. The last tests keep in CI what the clients of `tests.libraries.clients` depend on.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.support.wire import Wire
 SENTINEL_PORT = 26379
 KEYS = ("a", "b", "c", "d")
 MASTER_ADDRESS = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster"
-NODE_LINE = re.compile(r"([0-9a-f]{40}) (\S+):(\d+)@\d+ (\S+) (-|[0-9a-f]{40}) \d+ \d+ \d+ (?:dis)?connected(.*)")
+NODE_LINE = re.compile(r"([0-9a-f]{40}) (\S+):(\d+)@\d+ (\S+) (?:-|[0-9a-f]{40}) \d+ \d+ \d+ (?:dis)?connected(.*)")
 
 Address = tuple[str, int]
 SlotMap = dict[range, Address]
@@ -34,7 +34,6 @@ class ListedNode(NamedTuple):
     id: str
     address: Address
     flags: list[str]
-    master_id: str
     slots: list[range]
 
 
@@ -67,10 +66,10 @@ def live_nodes(wire: Wire) -> list[ListedNode]:
     for line in succeed(wire, "CLUSTER NODES")[0].decode().splitlines():
         match = NODE_LINE.fullmatch(line)
         assert match, line
-        node_id, host, port, flags, master_id, ranges = match.groups()
+        node_id, host, port, flags, ranges = match.groups()
         bounds = [text.split("-") for text in ranges.split()]
         slots = [range(int(each[0]), int(each[-1]) + 1) for each in bounds]
-        nodes.append(ListedNode(node_id, (host, int(port)), flags.split(","), master_id, slots))
+        nodes.append(ListedNode(node_id, (host, int(port)), flags.split(","), slots))
     return [node for node in nodes if "fail" not in node.flags]
 
 
@@ -78,8 +77,12 @@ def slot_map_of(nodes: list[ListedNode]) -> SlotMap:
     return {slots: node.address for node in nodes if "master" in node.flags for slots in node.slots}
 
 
+def port_of(node: Any, mode: str) -> int:
+    return {"standalone": node.port, "cluster": node.cluster_port, "sentinel": SENTINEL_PORT}[mode]
+
+
 class Client(ExitStack):
-    """The steps that the libraries have in common. It closes its connections on exit."""
+    """Connects as StackExchange.Redis does. It closes its connections on exit."""
 
     def __init__(self, sim: Sim, *, logs_in: bool) -> None:
         super().__init__()
@@ -91,7 +94,7 @@ class Client(ExitStack):
         """Opens a connection, and checks that `to` is a running node's port for `mode`."""
         [node] = [node for node in self.sim.world.cluster_map.topology.nodes if node.host == to[0]]
         assert node.id in self.sim.running
-        assert to[1] == {"standalone": node.port, "cluster": node.cluster_port, "sentinel": SENTINEL_PORT}[mode]
+        assert to[1] == port_of(node, mode)
         wire = self.sim.connect(node.id, cluster_view=mode == "cluster", sentinel=mode == "sentinel")
         return self.enter_context(wire)
 
@@ -101,98 +104,6 @@ class Client(ExitStack):
         self.handshake(wire, mode, [login] if self.logs_in else [])
         return wire
 
-    def handshake(self, wire: Wire, mode: str, login: list[str]) -> None:
-        """Sends the commands with which every connection begins. `login` holds the AUTH command, if any."""
-        raise NotImplementedError
-
-    def connect_standalone(self) -> Wire:
-        return self.connect((self.seed.host, self.seed.port), "standalone")
-
-    def connect_master(self, sentinel: Wire) -> Wire:
-        return self.connect(address(*succeed(sentinel, MASTER_ADDRESS)[0]), "standalone")
-
-    def load_slot_map(self, wire: Wire) -> SlotMap:
-        [rows] = succeed(wire, "CLUSTER SLOTS")
-        return {range(first, last + 1): address(*master[:2]) for first, last, master, *_ in rows}
-
-    def use(self, wire: Wire, key: str) -> None:
-        """Sends the library's typical first commands."""
-        assert wire.pipeline(f"SET {key} 1", f"GET {key}") == [b"OK", b"1"]
-
-
-class Jedis(Client):
-    def handshake(self, wire: Wire, mode: str, login: list[str]) -> None:
-        login = [command.replace(" default", "") for command in login]
-        succeed(wire, *login, "CLIENT SETINFO LIB-NAME jedis", "CLIENT SETINFO LIB-VER 5.2.0")
-
-    def connect_master(self, sentinel: Wire) -> Wire:
-        wire = super().connect_master(sentinel)
-        assert sentinel("SUBSCRIBE +switch-master") == [b"subscribe", b"+switch-master", 1]
-        return wire
-
-
-class Lettuce(Client):
-    def handshake(self, wire: Wire, mode: str, login: list[str]) -> None:
-        [hello] = succeed(wire, " ".join(["HELLO 3", *login]))
-        assert isinstance(hello[b"id"], int)
-        assert hello[b"mode"] == mode.encode()
-        assert re.fullmatch(rb"\d+\.\d+\.\d+", hello[b"version"])
-        succeed(wire, "CLIENT SETINFO lib-name Lettuce", "CLIENT SETINFO lib-ver 6.5.5.RELEASE")
-
-    def load_slot_map(self, wire: Wire) -> SlotMap:
-        """Asks every node, because Lettuce may adopt the map of any of them."""
-        nodes = live_nodes(wire)
-        for node in nodes:
-            other = self.connect(node.address, "cluster")
-            _, info, own_id = succeed(other, "CLIENT SETNAME lettuce#ClusterTopologyRefresh", "INFO", "CLUSTER MYID")
-            assert all(info_fields(info)[name].isdigit() for name in ("connected_clients", "master_repl_offset"))
-            listed = live_nodes(other)
-            assert [each.id for each in listed if "myself" in each.flags] == [own_id.decode()] == [node.id]
-            assert slot_map_of(listed) == slot_map_of(nodes)
-        return slot_map_of(nodes)
-
-
-class Redisson(Client):
-    def handshake(self, wire: Wire, mode: str, login: list[str]) -> None:
-        assert succeed(wire, *login, "PING")[-1] == b"PONG"
-
-    def connect_master(self, sentinel: Wire) -> Wire:
-        # It sends the password only if an anonymous PING fails with this code.
-        probe = self.open((self.seed.host, SENTINEL_PORT), "sentinel")("PING")
-        assert str(probe).startswith("NOAUTH") == self.logs_in
-        master = address(*succeed(sentinel, MASTER_ADDRESS)[0])
-        for replica, record in live_instances(sentinel, "SLAVES").items():
-            assert address(record[b"master-host"], record[b"master-port"]) == master
-            assert record[b"master-link-status"] == b"ok"
-            succeed(self.connect(replica, "standalone"), "GET a")
-        others = live_instances(sentinel, "SENTINELS")
-        assert others, "Redisson refuses to start with fewer than two sentinels"
-        for other in others:
-            self.connect(other, "sentinel")
-        return self.connect(master, "standalone")
-
-    def load_slot_map(self, wire: Wire) -> SlotMap:
-        """Also reads from every replica, as Redisson does by default."""
-        assert wire.pipeline("PUBSUB SHARDNUMSUB 0", "PUBSUB NUMPAT") == [[b"0", 0], 0]
-        nodes = live_nodes(wire)
-        for replica in (node for node in nodes if node.master_id != "-"):
-            [master] = [node for node in nodes if node.id == replica.master_id]
-            reads = [f"GET {key}" for key in KEYS if any(slot_of(key.encode()) in each for each in master.slots)]
-            succeed(self.connect(replica.address, "cluster"), "READONLY", *reads)
-        return slot_map_of(nodes)
-
-    def use(self, wire: Wire, key: str) -> None:
-        """Takes a lock, which fails if INFO counts replicas and none of them acknowledges it."""
-        succeed(wire, "WAIT 0 0", "WAITAOF 0 0 0")
-        info = info_fields(succeed(wire, "INFO ALL")[0])
-        assert info["aof_enabled"] == "1"
-        replicas = int(info["connected_slaves"])
-        [digest] = succeed(wire, "SCRIPT LOAD redis.call('set',KEYS[1],1)")
-        _, (_, synced) = succeed(wire, f"EVALSHA {digest.decode()} 1 {key}", f"WAITAOF 1 {replicas} 1000")
-        assert synced >= replicas
-
-
-class StackExchangeRedis(Client):
     def handshake(self, wire: Wire, mode: str, login: list[str]) -> None:
         """Probes for all three modes. A probe that succeeds overrides the mode in HELLO."""
         hello = succeed(wire, *login, "HELLO 3")[-1]
@@ -221,48 +132,12 @@ class StackExchangeRedis(Client):
         for kind, mode in (("REPLICAS", "standalone"), ("SENTINELS", "sentinel")):
             for other in live_instances(sentinel, kind):
                 self.connect(other, mode)
-        wire = super().connect_master(sentinel)
+        wire = self.connect(address(*succeed(sentinel, MASTER_ADDRESS)[0]), "standalone")
         assert succeed(wire, "ROLE")[0][0] == b"master"
         return wire
 
-    def load_slot_map(self, wire: Wire) -> SlotMap:
-        return slot_map_of(live_nodes(wire))
-
-
-class Rueidis(Client):
-    EVENTS = ("+sentinel", "+slave", "-sdown", "+sdown", "+switch-master", "+reboot")
-
-    def handshake(self, wire: Wire, mode: str, login: list[str]) -> None:
-        options = ("CLIENT TRACKING ON OPTIN", "CLIENT SETINFO LIB-NAME rueidis", "CLIENT SETINFO LIB-VER 1.0.76")
-        hello, *_ = succeed(wire, " ".join(["HELLO 3", *login]), *options)
-        assert hello[b"proto"] == 3
-        assert hello[b"version"].startswith(b"7."), "from version 8 on, rueidis loads its map with CLUSTER SHARDS"
-
-    def connect_standalone(self) -> Wire:
-        """Tries cluster mode first, and falls back only if the error's text mentions the cluster."""
-        wire = super().connect_standalone()
-        reply = wire("CLUSTER SLOTS")
-        assert isinstance(reply, ReplyError)
-        assert "cluster" in str(reply).lower()
-        return wire
-
-    def connect_master(self, sentinel: Wire) -> Wire:
-        for verb in ("unsubscribe", "subscribe"):
-            sentinel.send(" ".join([verb, *self.EVENTS]), "PING")
-            *confirmations, pong = sentinel.replies(len(self.EVENTS) + 1)
-            assert [each[:2] for each in confirmations] == [[verb.encode(), name.encode()] for name in self.EVENTS]
-            assert pong == b"PONG"
-        assert live_instances(sentinel, "SENTINELS")
-        wire = super().connect_master(sentinel)
-        assert succeed(wire, "ROLE")[0][0] == b"master"
-        return wire
-
-    def use(self, wire: Wire, key: str) -> None:
-        """Reads a key into the client-side cache, and expects an invalidation when it changes."""
-        super().use(wire, key)
-        assert succeed(wire, "CLIENT CACHING YES", "MULTI", f"PTTL {key}", f"GET {key}", "EXEC")[-1] == [-1, b"1"]
-        wire.send(f"SET {key} 2")
-        assert [b"invalidate", [key.encode()]] in wire.replies(2)
+    def connect_seed(self, mode: str) -> Wire:
+        return self.connect((self.seed.host, port_of(self.seed, mode)), mode)
 
 
 class Deployment(NamedTuple):
@@ -299,30 +174,71 @@ def sim(deployment: Deployment) -> Iterator[Sim]:
         yield sim
 
 
-@pytest.fixture(params=[Jedis, Lettuce, Redisson, StackExchangeRedis, Rueidis])
-def client(request: pytest.FixtureRequest, sim: Sim, deployment: Deployment) -> Iterator[Client]:
-    with request.param(sim, logs_in=deployment.logs_in) as client:
+@pytest.fixture
+def client(sim: Sim, deployment: Deployment) -> Iterator[Client]:
+    with Client(sim, logs_in=deployment.logs_in) as client:
         yield client
 
 
-def check_one_server(client: Client, wire: Wire) -> None:
-    for key in KEYS:
-        client.use(wire, key)
-    assert wire(" ".join(["DEL", *KEYS])) == len(KEYS)
+def check_keys(wire: Wire, *keys: str) -> None:
+    for key in keys:
+        assert wire.pipeline(f"SET {key} 1", f"GET {key}") == [b"OK", b"1"]
+    assert wire(" ".join(["DEL", *keys])) == len(keys)
+
+
+def master_of(key: str, nodes: list[ListedNode]) -> Address:
+    [master] = [master for slots, master in slot_map_of(nodes).items() if slot_of(key.encode()) in slots]
+    return master
 
 
 def test_standalone_mode(client: Client) -> None:
-    check_one_server(client, client.connect_standalone())
+    check_keys(client.connect_seed("standalone"), *KEYS)
 
 
 def test_sentinel_mode(client: Client) -> None:
-    sentinel = client.connect((client.seed.host, SENTINEL_PORT), "sentinel")
-    check_one_server(client, client.connect_master(sentinel))
+    check_keys(client.connect_master(client.connect_seed("sentinel")), *KEYS)
 
 
 def test_cluster_mode(client: Client) -> None:
-    slot_map = client.load_slot_map(client.connect((client.seed.host, client.seed.cluster_port), "cluster"))
-    assert sorted(slot for slots in slot_map for slot in slots) == list(range(SLOTS))
+    nodes = live_nodes(client.connect_seed("cluster"))
+    assert sorted(slot for slots in slot_map_of(nodes) for slot in slots) == list(range(SLOTS))
     for key in KEYS:
-        [master] = [master for slots, master in slot_map.items() if slot_of(key.encode()) in slots]
-        client.use(client.connect(master, "cluster"), key)
+        check_keys(client.connect(master_of(key, nodes), "cluster"), key)
+
+
+def test_all_nodes_report_the_same_slot_map(client: Client) -> None:
+    """Lettuce asks every node, and may adopt the map of any of them."""
+    nodes = live_nodes(client.connect_seed("cluster"))
+    for node in nodes:
+        wire = client.connect(node.address, "cluster")
+        info, own_id = succeed(wire, "INFO", "CLUSTER MYID")
+        assert all(info_fields(info)[name].isdigit() for name in ("connected_clients", "master_repl_offset"))
+        listed = live_nodes(wire)
+        assert [each.id for each in listed if "myself" in each.flags] == [own_id.decode()] == [node.id]
+        assert slot_map_of(listed) == slot_map_of(nodes)
+
+
+def test_the_replicas_that_info_counts_acknowledge_a_write(client: Client) -> None:
+    """Redisson's locks fail otherwise."""
+    master = master_of("a", live_nodes(client.connect_seed("cluster")))
+    for wire in (client.connect_seed("standalone"), client.connect(master, "cluster")):
+        info = info_fields(succeed(wire, "WAIT 0 0", "WAITAOF 0 0 0", "INFO ALL")[-1])
+        assert info["aof_enabled"] == "1"
+        replicas = int(info["connected_slaves"])
+        _, (_, synced) = succeed(wire, "EVAL redis.call('set',KEYS[1],1) 1 a", f"WAITAOF 1 {replicas} 1000")
+        assert synced >= replicas
+
+
+def test_a_sentinel_lists_live_peers_and_replicas_of_its_master(client: Client) -> None:
+    """Redisson ignores other replicas, and refuses to start with fewer than two sentinels."""
+    sentinel = client.connect_seed("sentinel")
+    assert live_instances(sentinel, "SENTINELS")
+    for record in live_instances(sentinel, "SLAVES").values():
+        assert [record[b"master-host"], record[b"master-port"]] == sentinel(MASTER_ADDRESS)
+        assert record[b"master-link-status"] == b"ok"
+
+
+def test_a_sentinel_with_a_password_refuses_an_anonymous_ping(client: Client) -> None:
+    """Redisson sends the password only after this error."""
+    reply = client.open((client.seed.host, SENTINEL_PORT), "sentinel")("PING")
+    assert str(reply).startswith("NOAUTH") == client.logs_in
