@@ -67,7 +67,8 @@ def run_through_faults(site: Site, settings: str, clients: Sequence[Client]) -> 
         _report("during shard add", running)
     for client in clients:
         for mode in client.modes:
-            _check(site, client, running[f"{client.name}-{mode}"])
+            name = f"{client.name}-{mode}"
+            _check(site, name, running[name], takes_locks=client.takes_locks)
 
 
 def _report(when: str, libraries: Libraries) -> None:
@@ -79,9 +80,10 @@ def _report(when: str, libraries: Libraries) -> None:
         raise
 
 
-def _check(site: Site, client: Client, library: Library) -> None:
-    assert not library.violations, client.name
-    assert library.stored, f"{client.name} has reported no writes"
-    assert library.locks_taken or not client.takes_locks, f"{client.name} has reported no locks"
+def _check(site: Site, name: str, library: Library, *, takes_locks: bool) -> None:
+    assert not library.violations, (name, library.violations[:5])
+    assert library.stored, f"{name} has reported no writes"
+    assert library.locks_taken or not takes_locks, f"{name} has reported no locks"
     found = dict(zip(library.stored, site.nodes[0].call("MGET", *library.stored), strict=True))
-    assert {key: value for key, value in library.stored.items() if found[key] != value.encode()} == {}, "lost writes"
+    lost = {key: found[key] for key, value in library.stored.items() if found[key] != value.encode()}
+    assert not lost, f"{name} has lost writes: {lost}"
