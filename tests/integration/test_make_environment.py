@@ -1,4 +1,4 @@
-"""Tests the Makefile and the scripts in `.ci`: the interpreter, `make retest`, the CI jobs and a missing Redis."""
+"""Tests the Makefile and the scripts in `.ci`: the interpreter, `make retest`, the CI jobs and missing tools."""
 
 from __future__ import annotations
 
@@ -74,3 +74,19 @@ def test_a_missing_redis_fails_only_ci(tmp_path: Path, ci: str, status: int) -> 
     result = subprocess.run([ROOT / ".ci/redis"], env={"PATH": str(tmp_path), "CI": ci}, capture_output=True, text=True)
     assert result.returncode == status
     assert "missing: redis-server" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("version", "ci", "status"), [("1.100.0", "true", 0), ("1.9.0", "true", 1), ("", "true", 1), ("", "", 0)]
+)
+def test_a_missing_or_old_toolchain_fails_only_ci(tmp_path: Path, version: str, ci: str, status: int) -> None:
+    scripts = shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    for tool in ("dirname", "sed", "sort"):
+        (tmp_path / tool).symlink_to(shutil.which(tool))
+    if version:
+        (tmp_path / "cargo").write_text(f"#!/bin/sh\necho cargo {version}\n")
+        (tmp_path / "cargo").chmod(0o755)
+        (tmp_path / "cc").touch(0o755)
+    result = subprocess.run([scripts / "toolchain", "rust"], env={"PATH": str(tmp_path), "CI": ci}, capture_output=True)
+    assert result.returncode == status
+    assert (b"missing: rust" in result.stderr) == (version != "1.100.0")
