@@ -13,7 +13,8 @@
 #   make test-SUITE run what CI runs of tests/SUITE, as in: make test-released
 #   make lowest     run a subset of the tests with the lowest dependency versions that pyproject.toml allows
 #   make lock       update tests/requirements.txt after a dependency change; UPGRADE=1 selects the newest versions
-#   make libraries  run Celery, BullMQ, Sidekiq and other libraries while nodes are killed
+#   make libraries  run Celery, BullMQ, Sidekiq, the Go, Java and Rust clients and other libraries while nodes are
+#                   killed; installs them and their toolchains; with CI=true, a missing tool is a failure
 #   make sim        simulate clusters under faults, with new seeds: make sim SECONDS=300
 #                   (see docs/internals/simulation.md)
 #   make crash      inject faults into real nodes: make crash SEED=1 SECONDS=300
@@ -110,7 +111,6 @@ ci-tools:
 tools: ci-tools
 	@.ci/node
 	@.ci/browser
-	@.ci/go
 	@.ci/haproxy
 	@.ci/seaweedfs
 	@.ci/deploy $(PYTHON)
@@ -148,6 +148,9 @@ lint: .venv/.stamp-dev
 	$(BIN)/lint-imports
 
 libraries: .venv/.stamp-dev
+	@.ci/toolchain go
+	@.ci/toolchain java
+	@.ci/toolchain rust
 	@.ci/libraries $(PYTHON)
 	@.ci/haproxy
 	$(BIN)/$(PYTEST) -q -s tests/libraries
@@ -178,7 +181,7 @@ fuzz: .venv/.stamp-dev
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS) --seed $(SEED) --engine $(ENGINE)
 
 clean:
-	rm -rf .venv .venv-lowest .venv-image .python-image .redis-8 .valkey .seaweedfs .deploy-tools .venv-libraries .venv-documents build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache tests/compat/go/go-redis tests/libraries/jobs
+	rm -rf .venv .venv-lowest .venv-image .python-image .redis-8 .valkey .seaweedfs .deploy-tools .toolchains .venv-libraries .venv-documents build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache
 	find respkv tests \( -name __pycache__ -o -name node_modules \) -type d -prune -exec rm -rf {} +
 
 .venv/.stamp: pyproject.toml

@@ -24,6 +24,7 @@ from pathlib import Path
 import pytest
 
 from tests.libraries import jobs
+from tests.libraries.clients.golang import go_program
 from tests.libraries.library import DEFAULT_TIMEOUT, HERE, Libraries, Library, wait_for_progress
 from tests.support.cluster import TestCluster, free_ports, running_cluster, wait_until
 
@@ -36,7 +37,7 @@ PROGRAMS = {
     "node jobs.mjs": "bullmq connect-redis ioredis ioredis-cluster keyv node-redis rate-limiter-flexible socket.io",
     "ruby jobs.rb": "redis_rb sidekiq",
     "php jobs.php": "phpredis phpredis_sessions predis",
-    "./jobs": "go-redis redigo",
+    "go": "go-redis redigo",
 }
 
 OF_CLUSTERS = "cluster"
@@ -58,10 +59,11 @@ def working(
 ) -> Iterator[Libraries]:
     if program.endswith("documents"):
         load_search_libraries(cluster)
+    command = [str(go_program("jobs"))] if program == "go" else program.split()
     with ExitStack() as stack:
         libraries = {}
         for name in [name for name in PROGRAMS[program].split() if name.endswith(OF_CLUSTERS) is cluster_view]:
-            libraries[name] = Library([*program.split(), name, str(port)], logs / name)
+            libraries[name] = Library([*command, name, str(port)], logs / name)
             stack.callback(libraries[name].end)
         yield libraries
 
@@ -97,6 +99,9 @@ def is_expected_at_failover(cluster: TestCluster, name: str, error: str) -> bool
 
 @pytest.fixture(params=PROGRAMS)
 def program(request: pytest.FixtureRequest) -> str:
+    if request.param == "go":
+        go_program("jobs")  # a build beside the nodes would starve them of CPU
+        return "go"
     command = request.param.split(maxsplit=1)[0]
     for needed in [command, *["node_modules"] * (command == "node")]:
         if not ((HERE / needed).exists() or shutil.which(needed)):

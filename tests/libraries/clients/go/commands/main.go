@@ -1,8 +1,9 @@
 // A typical workload for go-redis and redisc. Arguments: the port of a standalone view, then the ports of all cluster
-// views. Debian 12's go-redis cannot parse the slot map of a Redis 7 cluster, so redisc covers cluster mode.
+// views.
 package main
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"reflect"
@@ -12,8 +13,10 @@ import (
 
 	redigo "github.com/gomodule/redigo/redis"
 	"github.com/mna/redisc"
-	redis "gopkg.in/redis.v5"
+	"github.com/redis/go-redis/v9"
 )
+
+var ctx = context.Background()
 
 func must(err error) {
 	if err != nil {
@@ -34,23 +37,23 @@ func address(port string) string {
 func standalone(port string) {
 	client := redis.NewClient(&redis.Options{Addr: address(port)})
 	defer client.Close()
-	must(client.FlushAll().Err())
-	must(client.Set("key", "value", 100*time.Second).Err())
-	equal(client.Get("key").Val(), "value")
-	equal(client.Get("none").Err(), redis.Nil)
-	equal(client.SetNX("key", "other", 0).Val(), false)
-	equal(client.TTL("key").Val() > 90*time.Second, true)
-	must(client.MSet("a", "1", "b", "2").Err())
-	equal(client.MGet("a", "b", "none").Val(), []interface{}{"1", "2", nil})
-	equal(client.IncrBy("count", 5).Val(), int64(5))
-	equal(client.Incr("key").Err().Error(), "ERR value is not an integer or out of range")
-	equal(client.Del("a", "b", "none").Val(), int64(2))
-	equal(strings.Contains(client.Info("server").Val(), "redis_version:7"), true)
+	must(client.FlushAll(ctx).Err())
+	must(client.Set(ctx, "key", "value", 100*time.Second).Err())
+	equal(client.Get(ctx, "key").Val(), "value")
+	equal(client.Get(ctx, "none").Err(), redis.Nil)
+	equal(client.SetNX(ctx, "key", "other", 0).Val(), false)
+	equal(client.TTL(ctx, "key").Val() > 90*time.Second, true)
+	must(client.MSet(ctx, "a", "1", "b", "2").Err())
+	equal(client.MGet(ctx, "a", "b", "none").Val(), []interface{}{"1", "2", nil})
+	equal(client.IncrBy(ctx, "count", 5).Val(), int64(5))
+	equal(client.Incr(ctx, "key").Err().Error(), "ERR value is not an integer or out of range")
+	equal(client.Del(ctx, "a", "b", "none").Val(), int64(2))
+	equal(strings.Contains(client.Info(ctx, "server").Val(), "redis_version:7"), true)
 
 	var incremented *redis.IntCmd
-	_, err := client.Pipelined(func(pipe *redis.Pipeline) error {
-		pipe.Set("p", 1, 0)
-		incremented = pipe.Incr("p")
+	_, err := client.Pipelined(ctx, func(pipe redis.Pipeliner) error {
+		pipe.Set(ctx, "p", 1, 0)
+		incremented = pipe.Incr(ctx, "p")
 		return nil
 	})
 	must(err)
@@ -59,11 +62,11 @@ func standalone(port string) {
 	messages(client)
 
 	for n := 0; n < 200; n++ {
-		must(client.Set(fmt.Sprintf("scan:%d", n), n, 0).Err())
+		must(client.Set(ctx, fmt.Sprintf("scan:%d", n), n, 0).Err())
 	}
 	found := map[string]bool{}
-	keys := client.Scan(0, "scan:*", 30).Iterator()
-	for keys.Next() {
+	keys := client.Scan(ctx, 0, "scan:*", 30).Iterator()
+	for keys.Next(ctx) {
 		found[keys.Val()] = true
 	}
 	must(keys.Err())
@@ -78,13 +81,13 @@ func transactions(client *redis.Client) {
 		go func() {
 			defer all.Done()
 			for {
-				err := client.Watch(func(tx *redis.Tx) error {
-					count, err := tx.Get("counter").Int64()
+				err := client.Watch(ctx, func(tx *redis.Tx) error {
+					count, err := tx.Get(ctx, "counter").Int64()
 					if err != nil && err != redis.Nil {
 						return err
 					}
-					_, err = tx.Pipelined(func(pipe *redis.Pipeline) error {
-						pipe.Set("counter", count+1, 0)
+					_, err = tx.TxPipelined(ctx, func(pipe redis.Pipeliner) error {
+						pipe.Set(ctx, "counter", count+1, 0)
 						return nil
 					})
 					return err
@@ -97,24 +100,23 @@ func transactions(client *redis.Client) {
 		}()
 	}
 	all.Wait()
-	equal(client.Get("counter").Val(), "5")
+	equal(client.Get(ctx, "counter").Val(), "5")
 }
 
 func messages(client *redis.Client) {
-	subscriber, err := client.Subscribe("news")
-	must(err)
+	subscriber := client.Subscribe(ctx, "news")
 	defer subscriber.Close()
-	must(subscriber.PSubscribe("n*"))
+	must(subscriber.PSubscribe(ctx, "n*"))
 	for n := 0; n < 3; n++ { // the replies to the subscriptions, and to a PING
 		if n == 2 {
-			must(subscriber.Ping("there"))
+			must(subscriber.Ping(ctx, "there"))
 		}
-		_, err := subscriber.ReceiveTimeout(5 * time.Second)
+		_, err := subscriber.ReceiveTimeout(ctx, 5*time.Second)
 		must(err)
 	}
-	equal(client.Publish("news", "hello").Val(), int64(2))
+	equal(client.Publish(ctx, "news", "hello").Val(), int64(2))
 	for _, pattern := range []string{"", "n*"} {
-		message, err := subscriber.ReceiveMessage()
+		message, err := subscriber.ReceiveMessage(ctx)
 		must(err)
 		equal([]string{message.Channel, message.Pattern, message.Payload}, []string{"news", pattern, "hello"})
 	}

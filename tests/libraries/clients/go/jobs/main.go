@@ -1,15 +1,16 @@
-// Typical workloads of Go clients: `./jobs NAME PORT`. Each connects in its library's usual way and returns a step
+// Typical workloads of Go clients: `jobs NAME PORT`. Each connects in its library's usual way and returns a step
 // that is run repeatedly.
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
 	"time"
 
 	"github.com/gomodule/redigo/redis"
-	goredis "gopkg.in/redis.v5"
+	goredis "github.com/redis/go-redis/v9"
 )
 
 const script = "return redis.call('INCR', KEYS[1])"
@@ -25,12 +26,13 @@ func same(found, wanted int64, err error) error {
 
 var jobs = map[string]func(address string) step{
 	"go-redis": func(address string) step {
+		ctx := context.Background()
 		client := goredis.NewClient(&goredis.Options{Addr: address})
 		return func(number int) error {
-			if err := client.Set("g:a", number, time.Minute).Err(); err != nil {
+			if err := client.Set(ctx, "g:a", number, time.Minute).Err(); err != nil {
 				return err
 			}
-			found, err := client.Eval(script, []string{"g:a"}).Result()
+			found, err := client.Eval(ctx, script, []string{"g:a"}).Result()
 			if err != nil {
 				return err
 			}
