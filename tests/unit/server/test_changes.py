@@ -38,7 +38,9 @@ class Node:
         self.peers = FakePeers("me", "a", "b", shards=SHARDS)
         self.clients: dict[int, Any] = {}
         self.pushed: list[tuple[Any, bytes]] = []
-        outbox = SimpleNamespace(push=lambda connection, data: self.pushed.append((connection, data)))
+        outbox = SimpleNamespace(
+            wake=lambda: None, push=lambda connection, data: self.pushed.append((connection, data))
+        )
         self.groups = [
             SimpleNamespace(leader=shard in led, readable=shard in led, is_replicated=True, confirmed=time.now, term=3)
             for shard in range(SHARDS)
