@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.text import ROOT
 from tests.libraries.clients.examples import example, with_examples
+from tests.support.cluster import ROOT
 
 _PATH = os.pathsep.join([str(ROOT / ".toolchains/java/bin"), *os.get_exec_path()])
 # Several JVMs share the CPU with the nodes, and none runs long enough to gain from the optimizing compiler.
