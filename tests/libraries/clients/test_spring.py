@@ -41,7 +41,8 @@ def test_spring_boot_recovers_from_faults(command: list[str], tmp_path: Path, se
     with running_site(tmp_path, settings, shards, **options) as site:
         if settings == "manual":
             write_key_stores(tmp_path)
-            site.nodes[0].call("ACL", "SETUSER", "app", "+restore")  # as the manual advises for cluster mode
+            # The manual advises RESTORE for cluster mode, and a cache writer that sends no KEYS.
+            site.nodes[0].call("ACL", "SETUSER", "app", "+restore", "-keys")
         for mode in MODES:
             properties = _properties(mode, settings, shards).replace("10.0.0.", site.network)
             (tmp_path / f"application-{mode}.properties").write_text(properties)
