@@ -153,6 +153,9 @@ class Gate:
             self._stats.gate_closures += 1
             self._clients.set_slow_path(GATED, True)
             log.info("gate_closed", migration=closure.migration.id, coordinator=closure.coordinator)
+            for handle in self._handles:
+                if handle.reads.waiting:  # those of slow clients may be forwarded now
+                    handle.wake()
         self._closure = closure
         self.reroute_blocked(frozenset(closure.migration.slots))
 
