@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from tests.libraries.clients.site import PASSWORDS, Site
 from tests.libraries.library import Libraries, Library, wait_for_progress
 
 MODES = ("standalone", "sentinel", "cluster")
+_NEVER_EXCUSED = re.compile("NOPERM|CROSSSLOT|unknown (sub)?command")
 
 each_site = pytest.mark.parametrize(
     ("settings", "shards"), [("default", 1), ("default", 3), ("manual", 1), ("manual", 3)]
@@ -48,12 +50,10 @@ def run_through_faults(site: Site, settings: str, clients: Sequence[Client]) -> 
                 library = Library(command, site.directory / f"{name}.log", site.directory, os.environ | PASSWORDS)
                 stack.callback(library.end)
                 running[name] = library
-                wait_for_progress({name: library})  # programs that start together would starve the nodes of CPU
+                _run_without_errors({name: library}, clients)  # programs that start together would starve the nodes
                 if mode not in client.needs_its_node:
                     failing_over[name] = library
-        errors = wait_for_progress(running)
-        allowed = {client.timeout_error for client in clients}
-        assert all(each.keys() <= allowed for each in errors.values()), f"before any fault: {errors}"
+        _run_without_errors(running, clients)
         site.leader(0).kill()
         _report("while the leader was dead", failing_over)
         site.start()
@@ -71,10 +71,16 @@ def run_through_faults(site: Site, settings: str, clients: Sequence[Client]) -> 
             _check(site, name, running[name], takes_locks=client.takes_locks)
 
 
+def _run_without_errors(libraries: Libraries, clients: Sequence[Client]) -> None:
+    errors, allowed = wait_for_progress(libraries), {client.timeout_error for client in clients}
+    assert all(each.keys() <= allowed for each in errors.values()), f"before any fault: {errors}"
+
+
 def _report(when: str, libraries: Libraries) -> None:
     try:
         for name, errors in wait_for_progress(libraries).items():
             print(f"{name}, {when}: {errors}")
+            assert not any(map(_NEVER_EXCUSED.search, errors)), (name, errors)
     except AssertionError as error:
         error.add_note(when)
         raise

@@ -82,6 +82,8 @@ async def write_and_read(client: glide.TGlideClient, value: str) -> None:
 
 
 async def notify(client: glide.TGlideClient, subscriber: glide.TGlideClient, value: str) -> None:
+    if await subscriber.get(CACHED) != await client.get(CACHED):  # a further invalidation would hide a lost one
+        raise TimeoutError("the cache is still stale")
     await client.set(CACHED, value)
     await client.publish(value, CHANNEL)
     if IS_CLUSTER:

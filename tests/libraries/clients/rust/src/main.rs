@@ -69,6 +69,10 @@ async fn notify(
     number: u64,
 ) -> Outcome {
     let Subscriber(cache, pushes) = subscriber;
+    let stored: Option<u64> = connection.get(name("cached")).await?;
+    if cache.get::<_, Option<u64>>(name("cached")).await? != stored {
+        return Err("the cache is still stale".into()); // a further invalidation would hide a lost one
+    }
     let () = connection.set(name("cached"), number).await?;
     let () = connection.publish(name("channel"), number).await?;
     let (mut received, mut fresh) = (false, false);

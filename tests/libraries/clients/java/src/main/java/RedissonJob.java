@@ -34,6 +34,8 @@ class RedissonJob extends Job {
         var reader = redisson.getLocalCachedMap(options);
         var writer = redisson.getLocalCachedMap(options);
         cached = new CachedValue(() -> reader.get("field"), value -> writer.fastPut("field", value));
+        // The contenders' locks are too brief to span a fault.
+        redisson.getLock(prefix + "lasting-lock").lock(1, TimeUnit.HOURS);
     }
 
     private RedissonClient withDefaults() {
@@ -43,7 +45,8 @@ class RedissonJob extends Job {
             case "sentinel" -> config.useSentinelServers().setMasterName("mymaster").setSentinelAddresses(urls(26379));
             default -> config.useClusterServers().setNodeAddresses(urls(7379));
         }
-        if (mode.equals("cluster") && Boolean.getBoolean("noShardChannels")) {
+        // Redisson loses its sharded subscriptions when slots move between two masters, also on Redis Cluster.
+        if (mode.equals("cluster")) {
             config.useClusterServers().setShardedSubscriptionMode(ShardedSubscriptionMode.OFF);
         }
         return Redisson.create(config);
@@ -82,6 +85,9 @@ class RedissonJob extends Job {
     }
 
     private Void holdLock() throws Exception {
+        if (redisson.getLock(prefix + "lasting-lock").tryLock()) {
+            System.out.println("wrong a second holder has the lasting lock");
+        }
         RLock lock = redisson.getLock(prefix + "lock");
         if (!lock.tryLock(5, TimeUnit.SECONDS)) {
             throw new TimeoutException("waiting for the lock");
