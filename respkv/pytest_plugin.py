@@ -13,8 +13,9 @@ override `respkv_options`.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from importlib import import_module
+from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
@@ -83,9 +84,20 @@ def respkv_async_client(request: pytest.FixtureRequest, respkv_server: Server, r
         # In its auto mode, pytest-asyncio marks and runs every async test, even one that has the `anyio` marker.
         is_shared = has_asyncio_plugin and request.node.get_closest_marker("asyncio") is not None
         return request.getfixturevalue("_respkv_asyncio_client_beside_anyio" if is_shared else "_respkv_anyio_client")
+    if not (has_asyncio_plugin or iscoroutinefunction(request.function)):  # only the application has a loop
+        return request.getfixturevalue("_respkv_client_without_plugin")
     if not has_asyncio_plugin:
         pytest.fail("respkv_async_client needs pytest-asyncio, or AnyIO and the `anyio` marker", pytrace=False)
     return request.getfixturevalue("_respkv_asyncio_client")
+
+
+@pytest.fixture
+def _respkv_client_without_plugin(respkv_server: Server) -> Iterator[redis.asyncio.Redis]:
+    import asyncio
+
+    yield (client := _async_client_of(respkv_server))
+    with closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(_close(client))
 
 
 @pytest.fixture

@@ -47,7 +47,10 @@ def test_the_client_works_under_each_plugin(
     pytester.runpytest_subprocess(*STRICT, *options).assert_outcomes(passed=3)
 
 
-def test_the_application_may_use_the_client_on_loops_of_its_own(pytester: pytest.Pytester) -> None:
+@pytest.mark.parametrize("options", [(), ("-p", "no:asyncio")], ids=["pytest-asyncio", "no plugin"])
+def test_the_application_may_use_the_client_on_loops_of_its_own(
+    pytester: pytest.Pytester, options: tuple[str, ...]
+) -> None:
     """Starlette's TestClient uses such portals: one per request, or one for its `with` block."""
     pytest.importorskip("anyio")
     pytest.importorskip("pytest_asyncio")
@@ -76,11 +79,11 @@ def test_the_application_may_use_the_client_on_loops_of_its_own(pytester: pytest
             with redis.Redis.from_url(respkv_url) as client:
                 assert client.incr("visits") == 1
     """)
-    pytester.runpytest_subprocess(*STRICT).assert_outcomes(passed=4)
+    pytester.runpytest_subprocess(*STRICT, *options).assert_outcomes(passed=4)
 
 
 def test_a_missing_plugin_is_explained(pytester: pytest.Pytester) -> None:
-    pytester.makepyfile("def test_it(respkv_async_client): ...")
+    pytester.makepyfile("async def test_it(respkv_async_client): ...")
     result = pytester.runpytest_subprocess("-p", "no:asyncio", "-p", "no:anyio")
     result.assert_outcomes(errors=1)
     result.stdout.fnmatch_lines(["*needs pytest-asyncio, or AnyIO*"])
