@@ -22,7 +22,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from respkv import errors
@@ -45,16 +44,17 @@ class _Response(NamedTuple):
 
 class _Verdict(NamedTuple):
     reason: str
-    status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE
+    status: str = "503 Service Unavailable"
 
 
-_PASSED: Final = _Verdict("ok", HTTPStatus.OK)
+_PASSED: Final = _Verdict("ok", "200 OK")
+_LACKS_ROLE: Final = "404 Not Found"
 
 
 def _response(method: str, verdict: _Verdict) -> _Response:
     body = f"{verdict.reason}\n".encode()
     headers = [("Content-Type", "text/plain"), ("Content-Length", str(len(body))), ("Cache-Control", "no-store")]
-    return _Response(f"{verdict.status.value} {verdict.status.phrase}", headers, b"" if method == "HEAD" else body)
+    return _Response(verdict.status, headers, b"" if method == "HEAD" else body)
 
 
 def _evaluate(path: str, query: str, readiness: Readiness, *, is_full: bool = False) -> _Verdict:
@@ -65,9 +65,9 @@ def _evaluate(path: str, query: str, readiness: Readiness, *, is_full: bool = Fa
     roles = {parameter.partition("=")[0] for parameter in query.split("&")} & {"leader", "balance"}
     if is_full:
         reason = errors.max_clients().text.removeprefix("ERR ")
-        return _Verdict(reason, HTTPStatus.NOT_FOUND) if roles else _Verdict(reason)
+        return _Verdict(reason, _LACKS_ROLE) if roles else _Verdict(reason)
     if roles and not (readiness.leads_shard if "leader" in roles else readiness.attracts_clients):
-        return _Verdict("leads no shard", HTTPStatus.NOT_FOUND)
+        return _Verdict("leads no shard", _LACKS_ROLE)
     return _PASSED
 
 
