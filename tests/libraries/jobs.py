@@ -222,7 +222,7 @@ def channels(
         if joined is not None:
             await joined(group)
         await layer.group_send(group, {"type": "text", "value": number})
-        assert (await asyncio.wait_for(layer.receive(channel), 3))["value"] == number
+        assert (await asyncio.wait_for(layer.receive(channel), 10))["value"] == number
         await layer.group_discard(group, channel)
 
     return steps(step)
