@@ -392,7 +392,7 @@ class EventComponents:
         session = Session(cluster_view=False, user=User(b"default"), authenticated=True)
         connection: Any = Listener(session)
         outbox: Any = SimpleNamespace(
-            push=lambda client, data: None, charge=lambda _: None, close_broadcasts=lambda: None
+            push=lambda client, data: None, charge=lambda _: None, close_broadcasts=lambda: None, wake=lambda: None
         )
         self.peer_messages = peer_messages.PeerMessages(peers.messenger, clock, tunables)
         channels = Channels(outbox)
