@@ -429,7 +429,7 @@ def runs_before_first_entry(replace: Replace) -> None:
 
 @mutation("reads see executed but uncommitted writes")
 def reads_uncommitted_writes(replace: Replace) -> None:
-    run_all, read = Executor.run, Machine.read
+    run_all = Executor.run
     newest: WeakKeyDictionary[Executor, tuple[int, Any]] = WeakKeyDictionary()
 
     def remember(self: Executor, *args: Any, **options: Any) -> Any:
@@ -437,17 +437,18 @@ def reads_uncommitted_writes(replace: Replace) -> None:
         newest[self] = self._db.engine.applied, ran.changes.batch
         return ran
 
-    def read_early(self: Machine, args: list[bytes]) -> Any:
+    def read_early(read: Any, self: Machine, *args: Any) -> Any:
         applied, batch = newest.get(self._executor, (-1, None))
         if applied == self.applied:
             self.db.batch = self.db._source = batch
         try:
-            return read(self, args)
+            return read(self, *args)
         finally:
             self.db.batch, self.db._source = None, self.engine
 
     replace(Executor, "run", remember)
-    replace(Machine, "read", read_early)
+    for name in ("read", "answer"):
+        wrap(replace, Machine, name)(read_early)
 
 
 @mutation("an abandoned execution leaves changed strings in memory")
