@@ -618,6 +618,12 @@ class ShardHandle:
         return self._commands_taken + sum(self.command_counts) + self.requests.counts.total()
 
 
+def wake_waiting_reads(handles: Iterable[ShardHandle]) -> None:
+    for handle in handles:
+        if handle.reads.waiting:
+            handle.wake()
+
+
 def observe_load(handles: Sequence[ShardHandle]) -> None:
     """Tells the background jobs of all of this node's shards how busy it is. Call it on every tick."""
     commands = sum(handle.commands_received for handle in handles)

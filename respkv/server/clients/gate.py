@@ -25,7 +25,7 @@ from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.clients.slow_path import GATED
-from respkv.shard.handle import ShardHandle
+from respkv.shard.handle import ShardHandle, wake_waiting_reads
 from respkv.system.clock import Clock
 
 log = structlog.get_logger()
@@ -153,9 +153,7 @@ class Gate:
             self._stats.gate_closures += 1
             self._clients.set_slow_path(GATED, True)
             log.info("gate_closed", migration=closure.migration.id, coordinator=closure.coordinator)
-            for handle in self._handles:
-                if handle.reads.waiting:  # those of slow clients may be forwarded now
-                    handle.wake()
+            wake_waiting_reads(self._handles)  # those of slow clients may be forwarded now
         self._closure = closure
         self.reroute_blocked(frozenset(closure.migration.slots))
 

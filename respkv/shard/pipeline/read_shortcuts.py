@@ -1,6 +1,6 @@
 """Answers a forwarded read on the leader by the same shortcuts as the read of a local client.
 
-They apply to the commands of `reads_of_plain_keys`, and skip the executor. So they publish no `keymiss` events.
+They apply to the commands of `reads_of_plain_keys`, unless `keymiss` events are enabled, which need the executor.
 """
 
 from __future__ import annotations

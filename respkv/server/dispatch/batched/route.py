@@ -41,7 +41,7 @@ from respkv.server.dispatch.shards import NOT_LOCAL, NotLocal, admits, has_overs
 from respkv.server.metrics.timekeeper import TIMED_ALONE_S, Timekeeper
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
-from respkv.shard.handle import ShardHandle
+from respkv.shard.handle import ShardHandle, wake_waiting_reads
 from respkv.shard.protocol.runs import TENTATIVE, sent_by
 from respkv.storage.errors import Damaged
 
@@ -241,7 +241,7 @@ class BatchedRoute:
                         reply = NIL2 if connection.session.protocol == 2 else NIL3
                         misses += 1
                 elif not (in_order or handle.leads) and self.target(connection, command, args):
-                    reply = self._forward(connection, command, args, handle)
+                    reply, clock = self._forward(connection, command, args, handle), 0.0
             except ColdRead as cold:
                 reply, clock = None if in_order else self._wait_for_disk(connection, command, args, cold), 0.0
             if reply is None and in_order:
@@ -265,9 +265,7 @@ class BatchedRoute:
         return b""
 
     def resume_reads(self) -> None:
-        for handle in self._router.handles:
-            if handle.reads.waiting:
-                handle.wake()
+        wake_waiting_reads(self._router.handles)
 
     def _wait_for_disk(
         self, connection: Connection, command: KeyedCommand | None, args: list[bytes], cold: ColdRead
@@ -352,7 +350,7 @@ class BatchedRoute:
         if reply is NOT_LOCAL:
             if in_order or handle is None or handle.leads:
                 return None, self._now()
-            return self._forward(connection, command, args, handle), began_at
+            return self._forward(connection, command, args, handle), self._now()
         if type(reply) is RespError:
             self._timekeeper.failed(args, reply)
         # Timed too, so that a large reply ends the client's time slice.
