@@ -14,8 +14,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import socket
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -26,7 +24,8 @@ import pytest
 from tests.libraries import jobs
 from tests.libraries.clients.golang import go_program
 from tests.libraries.library import DEFAULT_TIMEOUT, HERE, Libraries, Library, wait_for_progress
-from tests.support.cluster import TestCluster, free_ports, running_cluster, wait_until
+from tests.support.cluster import TestCluster, running_cluster, wait_until
+from tests.support.haproxy import running_haproxy
 
 AWAY_S = 1.0
 PROGRAMS = {
@@ -128,30 +127,12 @@ def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: 
                 print(f"{name}, while its node was away: {errors}")
 
 
-@contextmanager
-def balancer(cluster: TestCluster, directory: Path) -> Iterator[int]:
-    """Runs HAProxy in front of the nodes with conf/haproxy.cfg, and yields its port."""
-    if shutil.which("haproxy") is None:
-        pytest.skip("haproxy is missing")
-    text, port = (HERE.parents[1] / "conf/haproxy.cfg").read_text(), free_ports(1)
-    for number, node in enumerate(cluster.nodes, 7001):
-        text = text.replace(f":{number}", f":{node.port}")
-    (directory / "haproxy.cfg").write_text(text.replace(":6379", f":{port}"))
-    process = subprocess.Popen(["haproxy", "-db", "-f", directory / "haproxy.cfg"], stderr=subprocess.DEVNULL)
-    try:
-        wait_until(lambda: socket.create_connection(("127.0.0.1", port)).close() is None, "haproxy answers")
-        yield port
-    finally:
-        process.kill()
-        process.wait()
-
-
 @pytest.mark.parametrize("shards", [1, 3], ids=["one shard", "three shards"])
 def test_libraries_fail_over_to_another_node_behind_a_load_balancer(tmp_path: Path, program: str, shards: int) -> None:
     with (
         running_cluster(tmp_path / "cluster", shards=shards, **DEFAULT_TIMEOUT) as cluster,
-        balancer(cluster, tmp_path) as port,
-        working(cluster, program, port, tmp_path) as libraries,
+        running_haproxy(tmp_path, cluster.ports) as proxy,
+        working(cluster, program, proxy.port, tmp_path) as libraries,
     ):
         wait_for_progress(libraries)
         for node in cluster.nodes:
