@@ -6,7 +6,7 @@
 #                   is killed; installs only into .venv
 #   make test-quick run all unit, contract, scenario and integration tests that are not marked slow
 #   make test-ci    `make test`, then all other tests except the campaigns, some again on RocksDB, and `make lowest`;
-#                   as root, installs Redis and systemd-analyze with apt
+#                   installs Helm with micromamba and, as root, Redis and systemd-analyze with apt
 #   make test-all   `make test-ci`, then further variants, the long campaigns and third-party tools; as root, installs
 #                   the tools with apt
 #   make retest     after a fix: lint, the tests that failed in the last run of each target, then the quick tests
@@ -107,13 +107,14 @@ $(SUITES): test-%: .venv/.stamp-dev
 ci-tools:
 	@.ci/redis
 	@.ci/systemd
+	@.ci/deploy $(PYTHON)
 
 tools: ci-tools
 	@.ci/node
 	@.ci/browser
 	@.ci/haproxy
 	@.ci/seaweedfs
-	@.ci/deploy $(PYTHON)
+	@.ci/deploy $(PYTHON) all
 
 test-quick: .venv/.stamp-dev
 	$(BIN)/$(PYTEST) $(PARALLEL) -m 'not slow and not campaign' $(CORE)
