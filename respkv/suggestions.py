@@ -23,6 +23,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
+URL_VARIABLE: Final = "RESPKVCLI_URL"  # replaces the default of --url
 # These have no single right set of arguments. For `recover`, a guess could lose data.
 NAMES: Final = frozenset((
     "backup changes", "backup run", "cluster", "convert", "export --users", "node", "recover", "recover --save-summary",
@@ -67,7 +68,7 @@ def use_server(url: str, flags: Mapping[str, object]) -> None:
     """Directs suggestions at `url`. `flags`, by name, are the others that a connection needs; None omits one."""
     if _known is not None:
         url = _without_password(url)
-        words = [] if _DEFAULT_URL.fullmatch(url) else ["--url", url]
+        words = [] if _DEFAULT_URL.fullmatch(url) and URL_VARIABLE not in os.environ else ["--url", url]
         _known.server_flags = "".join(f" {shlex.quote(word)}" for word in (*words, *flag_words(flags)))
 
 

@@ -16,8 +16,10 @@ from respkv.cli.output import resolve_path_argument
 from respkv.config import ConfigError
 
 DEFAULT_URL: Final = "redis://127.0.0.1:6379"
+URL_FROM_ENVIRONMENT: Final = Parameter(env_var=suggestions.URL_VARIABLE, show_env_var=False)
 Url = Annotated[
     str,
+    URL_FROM_ENVIRONMENT,
     Parameter(
         help=f"Any node of the cluster: redis[s]://[user@]host:port. The password can be given in {AUTH_VARIABLE}."
     ),

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from respkv.cli.connection import DEFAULT_URL, NO_TLS, TlsFlags
+from respkv.cli.connection import DEFAULT_URL, NO_TLS, URL_FROM_ENVIRONMENT, TlsFlags
 from respkv.cli.credentials import AUTH_VARIABLE
 from respkv.cli.output import print_error
 
@@ -37,7 +37,9 @@ Other nodes are not affected. The change lasts until the node restarts, unless
 """
 
 _URL = Annotated[
-    str, Parameter(help=f"The node: redis[s]://[user@]host:port. The password can be given in {AUTH_VARIABLE}.")
+    str,
+    URL_FROM_ENVIRONMENT,
+    Parameter(help=f"The node: redis[s]://[user@]host:port. The password can be given in {AUTH_VARIABLE}."),
 ]
 
 config = App(name="config", help="Reads or changes the options of a running node.", version_flags=[])
@@ -45,7 +47,7 @@ config = App(name="config", help="Reads or changes the options of a running node
 
 def health(
     *,
-    url: Annotated[str, Parameter(help="The node: redis[s]://host:port.")] = DEFAULT_URL,
+    url: Annotated[str, URL_FROM_ENVIRONMENT, Parameter(help="The node: redis[s]://host:port.")] = DEFAULT_URL,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.admin.probe import readiness_problem

@@ -19,6 +19,7 @@ from respkv.cli.connection import TLS_HELP
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE
 from respkv.config import options
 from respkv.config.environment import CONFIG_VARIABLE
+from respkv.suggestions import URL_VARIABLE
 from tests.docs.text import codes, paragraph, table
 
 _TLS_FLAGS = {f"--{name}": about for name, about in TLS_HELP.items()}
@@ -34,7 +35,10 @@ def subcommands(parent: App = app, prefix: str = "respkv") -> Iterator[tuple[str
 
 def variables() -> dict[str, str]:
     """Returns the description of each environment variable of the tools."""
-    found = {AUTH_VARIABLE: "The password for `--url`, unless the URL has one."}
+    found = {
+        URL_VARIABLE: "Replaces `redis://127.0.0.1:6379` as the default of `--url`.",
+        AUTH_VARIABLE: "The password for `--url`, unless the URL has one.",
+    }
     source = {SOURCE_AUTH_VARIABLE: "The password for `SOURCE` of `respkv import` and `respkv compare`."}
     for field in fields(TlsOptions):
         name = VARIABLE_PREFIX + field.name.upper()
