@@ -41,7 +41,7 @@ class Workload(Cell):
 
     `fill` creates one key or member of the data set. `is_job` means that `key` names a job queue library, which sends
     the commands. `returns_zero` means that 0 is the normal reply and not a miss. `has_floor` means that the floor
-    implements the command.
+    implements the command. `etcd_call` names its equivalent in `etcd.calls`, if there is one.
     """
 
     pipeline: int = 1
@@ -50,6 +50,7 @@ class Workload(Cell):
     is_job: bool = False
     returns_zero: bool = False
     has_floor: bool = False
+    etcd_call: str = ""
 
     @property
     def name(self) -> str:
@@ -82,9 +83,14 @@ ONE_NODE = (
 MEAN_WORKLOADS = [workload.name for workload in ONE_NODE if not workload.is_job and workload.connections is None]
 
 THREE_NODES = (
-    Workload("`SET`", COMMANDS["set"], key="cluster-put", fill=_FILL_STRING),
-    Workload("`GET`", COMMANDS["get"], key="cluster-get", fill=_FILL_STRING),
-    Workload("Lock and unlock", f"SET %c %v NX PX 30000 ; EVALSHA {SHAS['unlock']} 1 %c %v", key="cluster-lock"),
+    Workload("`SET`", COMMANDS["set"], key="cluster-put", fill=_FILL_STRING, etcd_call="put"),
+    Workload("`GET`", COMMANDS["get"], key="cluster-get", fill=_FILL_STRING, etcd_call="get"),
+    Workload(
+        "Lock and unlock",
+        f"SET %c %v NX PX 30000 ; EVALSHA {SHAS['unlock']} 1 %c %v",
+        key="cluster-lock",
+        etcd_call="lock",
+    ),
 )
 REPLICATED_WRITES = (THREE_NODES[0], THREE_NODES[2])
 
@@ -196,7 +202,10 @@ class ApplicationBench(Bench):
         if cell.is_job:
             return self.queues[row.name].run(self.load.seconds * JOB_DURATION_FACTOR, target.processes)
         if row.etcd:
-            return self.run(target, replace(self._etcd_load(cell.key.removeprefix("cluster-")), seed=round_number))
+            if not cell.etcd_call:
+                return None
+            load = self._etcd_load(cell.etcd_call)
+            return self.run(target, replace(load, connections=cell.connections or load.connections, seed=round_number))
         sample = super().sample(results, row, cell, round_number, target)
         return replace(sample, misses=0) if sample is not None and cell.returns_zero else sample
 

@@ -28,10 +28,14 @@ PUTS_PER_FILL = 100  # etcd allows 128 operations per transaction
 # ---- the cluster ----
 
 
+def find_binary(tools: Path) -> str | None:
+    return shutil.which(tools / "etcd/bin/etcd") or shutil.which("etcd")
+
+
 @contextmanager
-def start_cluster(directory: Path, tools: Path) -> Iterator[Target]:
-    """Starts three members of the etcd in `tools` or on PATH. The target is the leader."""
-    binary = shutil.which(tools / "etcd/bin/etcd") or shutil.which("etcd")
+def start_cluster(directory: Path, tools: Path, via: str = "leader") -> Iterator[Target]:
+    """Starts three members of the etcd in `tools` or on PATH. The target is the leader or a follower."""
+    binary = find_binary(tools)
     if binary is None:
         raise PeerError(f"etcd was not found; install it with: .ci/bench python3 {tools}")
     first = free_ports(2 * NODES)
@@ -57,7 +61,8 @@ def start_cluster(directory: Path, tools: Path) -> Iterator[Target]:
             return [] if _leader(list(ports.values())) == (leader, term) else ["an election took place during the load"]
 
         facts = {"version": _post(leader, "maintenance/status")["version"]}
-        yield Target(leader, [process.pid for process in processes.values()], facts, problems)
+        port = leader if via == "leader" else min(set(ports.values()) - {leader})
+        yield Target(port, [process.pid for process in processes.values()], facts, problems)
 
 
 def _not_ready(port: int) -> str | None:

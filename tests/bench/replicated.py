@@ -1,4 +1,4 @@
-"""Compares three nodes, through the leader and through a follower, with a Redis primary that has two replicas."""
+"""Compares three nodes, through the leader and through a follower, with replicated Redis and with etcd."""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -6,14 +6,16 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from tests.bench import peers
+from tests.bench import etcd, peers
 from tests.bench.application_report import format_rate, format_spread, format_table
 from tests.bench.applications import ONE_NODE, THREE_NODES, ApplicationBench, Workload
 from tests.bench.peers import Target
 from tests.bench.plan import Profile, Row, prefix_keys
 from tests.bench.runs import Results, load_scripts
 
-WORKLOADS = {each.key: each for each in ONE_NODE if each.key in ("get", "hgetall", "zrange", "setex", "incr")} | {
+ROLES = ("leader", "follower")
+WORKLOADS = {each.key: each for each in ONE_NODE if each.key in ("hgetall", "zrange", "setex", "incr")} | {
+    "get": THREE_NODES[1],
     "set": THREE_NODES[0],
     "lock": THREE_NODES[2],
     "queue": Workload("`LPUSH` and `BRPOP`", "LPUSH queue:%c %v ; BRPOP queue:%c 5"),
@@ -31,23 +33,31 @@ def choose_cells(names: Sequence[str], client_counts: Sequence[int]) -> list[Wor
     return cells
 
 
-def choose_rows(profile: Profile, against: Path | None) -> list[Row]:
-    """Returns Redis, and then for each of the clients' nodes the version in `against`, if any, and this version."""
+def choose_rows(profile: Profile, against: Path | None, tools: Path) -> list[Row]:
+    """Returns Redis, and then for each of the clients' nodes the version in `against`, if any, and this version.
+
+    etcd follows if it is installed. It has only the default client profile.
+    """
     versions = ({"other": against} if against else {}) | {"respkv": peers.REPOSITORY}
     rows = [Row("redis", "Redis", peers.start_redis_replicated, wait_replicas=1)] + [
         Row(f"{name}-{via}", f"{name}, {via}", partial(peers.start_respkv_at, node=node, shards=1, code=code))
-        for node, via in enumerate(("leader", "follower"))
+        for node, via in enumerate(ROLES)
         for name, code in versions.items()
     ]
-    return [replace(row, start=partial(row.start, tls=profile.tls), profile=profile) for row in rows]
+    rows = [replace(row, start=partial(row.start, tls=profile.tls), profile=profile) for row in rows]
+    if profile == Profile() and etcd.find_binary(tools):
+        start = partial(etcd.start_cluster, tools=tools)
+        rows += [Row(f"etcd-{via}", f"etcd, {via}", partial(start, via=via), etcd=True) for via in ROLES]
+    return rows
 
 
 class ReplicatedBench(ApplicationBench):
     """Measures all workloads on the same servers, because a cluster takes seconds to start."""
 
     def prepare(self, results: Results, row: Row, target: Target, cleanup: ExitStack) -> None:
-        load_scripts(target.port)
-        for workload in {cell.fill: cell for cell in results.cells}.values():
+        if not row.etcd:
+            load_scripts(target.port)
+        for workload in {cell.fill: cell for cell in results.cells if cell.etcd_call or not row.etcd}.values():
             super().prepare(replace(results, cells=[workload]), row, target, cleanup)
 
 

@@ -358,6 +358,13 @@ def test_the_leader_and_a_follower_are_compared_with_replicated_redis(capsys: py
     assert [row[2] for row in printed_rows(capsys)] == ["Redis", "respkv, leader", "respkv, follower"] * 6
 
 
+@pytest.mark.skipif(not etcd.find_binary(peers.REPOSITORY / "build/bench-tools"), reason="needs etcd")
+def test_etcd_runs_only_the_workloads_that_it_has(capsys: pytest.CaptureFixture[str]) -> None:
+    assert compare_replicated(only="get,incr", clients="1", keys=100, rounds=1, seconds=0.1) == 0
+    systems = ["Redis", "respkv, leader", "respkv, follower"]
+    assert [row[2] for row in printed_rows(capsys)] == [*systems, "etcd, leader", "etcd, follower", *systems]
+
+
 def test_nodes_and_processes_are_measured_in_both_views(capsys: pytest.CaptureFixture[str]) -> None:
     assert measure_scaling(layouts="3x2,p2", profile="production", clients=2, keys=100, requests=2400, rounds=1) == 0
     rows = printed_rows(capsys)

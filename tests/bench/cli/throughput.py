@@ -171,11 +171,12 @@ def compare_replicated(
     clients: str = "1,50",
     profile: ProfileName = "default",
     against: ResolvedExistingDirectory | None = None,
-    keys: PositiveInt = 10_000,
+    keys: PositiveInt = 100_000,
     rounds: PositiveInt = 5,
-    seconds: PositiveFloat = 0.4,
+    seconds: PositiveFloat = 0.8,
+    tools: ResolvedPath = BUILD / "bench-tools",
 ) -> int:
-    """Compare three nodes, through the leader and a follower, with Redis, two replicas and WAIT 1: about 2 minutes.
+    """Compare three nodes, through the leader and a follower, with Redis and WAIT 1, and etcd: about 4 minutes.
 
     Parameters
     ----------
@@ -193,17 +194,20 @@ def compare_replicated(
         Number of alternating measurements; the medians are printed.
     seconds
         Duration of each run.
+    tools
+        Directory into which .ci/bench has installed etcd. Without etcd, its rows are left out.
     """
     cells = replicated.choose_cells(choose("workload", only, replicated.WORKLOADS), parse_numbers("--clients", clients))
     require_checkout("--against", against)
-    rows = replicated.choose_rows(PROFILES[profile], against)
+    rows = replicated.choose_rows(PROFILES[profile], against, tools)
     with prepared(Load("", pipeline=1, seconds=seconds, keyspace=keys)) as (base, facts):
         require_compiled_driver(base)
-        bench = replicated.ReplicatedBench(base.driver, base.load, base.directory, base.progress, tools=BUILD)
+        bench = replicated.ReplicatedBench(base.driver, base.load, base.directory, base.progress, tools=tools)
         results = Results(rows, cells, rounds, base.load, base.driver.name)
         bench.measure([RowGroup(rows, range(1, rounds + 1))], results)
-    if "redis" in results.facts:
-        facts["redis"] = results.facts["redis"][1]["version"]
+    for system, row in {"redis": "redis", "etcd": "etcd-leader"}.items():
+        if row in results.facts:
+            facts[system] = results.facts[row][1]["version"]
     facts |= {"profile": profile, "keys": str(keys)}
     return print_tables([replicated.table(results), ""], facts, set(results.notes))
 
