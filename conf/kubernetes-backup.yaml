@@ -1,7 +1,8 @@
-# The archiver, which continuously backs up the cluster of kubernetes.yaml to S3. It belongs in the same namespace.
-# docs/kubernetes.md explains how to create the Secret `respkv-backup`.
+# The archiver, which continuously backs up the cluster of kubernetes.yaml to S3. It belongs in the same namespace, and
+# needs the Secret `respkv-backup` with the AWS_* variables.
 #
 # Set `image` and the destination before you apply this file.
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -23,34 +24,39 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false  # their variables would begin with RESPKV_, like the options
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 6379
-        runAsGroup: 6379
         fsGroup: 6379
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsGroup: 6379
+        runAsNonRoot: true
+        runAsUser: 6379
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         # No probes: the archiver retries by itself, and the nodes report the age of the backup.
         - name: archiver
           image: respkv:0.7.0
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           args:
             - backup
             - run
-            - s3://bucket/prefix  # or a directory on a volume that you mount
-            - --url=redis://respkv:6379  # any ready node; the archiver then connects to each node by its name
+            - "s3://bucket/prefix"  # or a directory on a volume that you mount
+            - --url=redis://respkv:6379  # any ready node, which names the others
             - --retention=7d
             - --base-every=1d
             - --log-format=json
           env:
             - name: RESPKVCLI_AUTH
               valueFrom:
-                secretKeyRef: {name: respkv, key: password}
+                secretKeyRef: {name: "respkv", key: password}
           envFrom:
-            - secretRef: {name: respkv-backup}  # the AWS_* variables
+            - secretRef: {name: "respkv-backup"}  # the AWS_* variables
           resources:  # its memory does not grow with the data
-            requests: {cpu: 250m, memory: 512Mi}
-            limits: {memory: 512Mi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            limits:
+              memory: 512Mi
+            requests:
+              cpu: 250m
+# Generated from the Helm chart in conf/chart; checksum 65136a12798a.

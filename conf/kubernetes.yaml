@@ -1,7 +1,39 @@
 # A three-node respkv cluster. docs/kubernetes.md explains how to create the Secret, scale the cluster and upgrade it.
 #
 # Set `image` to your build of the container image before you apply this file.
-
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: respkv
+  labels: {app.kubernetes.io/name: respkv}
+spec:
+  maxUnavailable: 1  # a drain leaves every shard its majority
+  unhealthyPodEvictionPolicy: AlwaysAllow  # a pod that cannot serve must not block a drain
+  selector:
+    matchLabels: {app.kubernetes.io/name: respkv}
+---
+# A node's id is its pod's name, unless it is overridden here. The id of a removed node cannot be used again, so a pod
+# that returns after `respkv node remove` or `respkv recover` needs an entry, such as `respkv-3: respkv-3b`.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: respkv-node-ids
+  labels: {app.kubernetes.io/name: respkv}
+  annotations:  # for a later `helm install` over the same volumes
+    helm.sh/resource-policy: keep
+    respkv/cluster: '{"founders":3,"nodes":3,"shards":1}'
+data: {}
+---
+# While this has the key `paused`, a new pod waits instead of starting its node, so that `respkv recover` can use its
+# volume. Running nodes are not affected.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: respkv-maintenance
+  labels: {app.kubernetes.io/name: respkv}
+data: {}
+---
 # Stable names for the pods: respkv-0.respkv-peers and so on.
 apiVersion: v1
 kind: Service
@@ -29,40 +61,13 @@ spec:
   ports:
     - {name: client, port: 6379, targetPort: client}
 ---
-# A node's id is its pod's name, unless it is overridden here. The id of a removed node cannot be used again, so a pod
-# that returns after `respkv node remove` or `respkv recover` needs an entry, such as `respkv-3: respkv-3b`.
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: respkv-node-ids
-  labels: {app.kubernetes.io/name: respkv}
-data: {}
----
-# While this has the key `paused`, a new pod waits instead of starting its node, so that `respkv recover` can use its
-# volume. Running nodes are not affected.
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: respkv-maintenance
-  labels: {app.kubernetes.io/name: respkv}
-data: {}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: respkv
-  labels: {app.kubernetes.io/name: respkv}
-spec:
-  maxUnavailable: 1  # a drain leaves every shard its majority
-  unhealthyPodEvictionPolicy: AlwaysAllow  # a pod that cannot serve must not block a drain
-  selector:
-    matchLabels: {app.kubernetes.io/name: respkv}
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: respkv
   labels: {app.kubernetes.io/name: respkv}
+  annotations:  # lets `helm upgrade` detect a changed name
+    respkv/chart: respkv
 spec:
   replicas: 3  # run `respkv node remove` before you lower this
   serviceName: respkv-peers
@@ -75,18 +80,20 @@ spec:
     matchLabels: {app.kubernetes.io/name: respkv}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: respkv}
+      labels:
+        app.kubernetes.io/name: respkv
     spec:
       terminationGracePeriodSeconds: 30  # 5 for preStop, and 5 for the leadership transfer and commands in flight
       automountServiceAccountToken: false
       enableServiceLinks: false  # their variables would begin with RESPKV_, like the options
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 6379
-        runAsGroup: 6379
         fsGroup: 6379
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsGroup: 6379
+        runAsNonRoot: true
+        runAsUser: 6379
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -102,6 +109,11 @@ spec:
       containers:
         - name: respkv
           image: respkv:0.7.0
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           command:
             - sh
             - -c
@@ -139,11 +151,13 @@ spec:
               value: /etc/respkv/secret/cluster-secret
             - name: RESPKV_REQUIREPASS
               valueFrom:
-                secretKeyRef: {name: respkv, key: password}
+                secretKeyRef: {name: "respkv", key: password}
             - name: RESPKVCLI_AUTH  # for `kubectl exec ... respkv status`
               value: $(RESPKV_REQUIREPASS)
             - name: RESPKV_METRICS_PORT
               value: "9121"
+            - name: RESPKV_MAXMEMORY  # 40% of the memory limit, so change them together; RocksDB does not support it
+              value: "858993459"
           ports:
             - {name: client, containerPort: 6379}
             - {name: cluster-view, containerPort: 7379}
@@ -172,12 +186,10 @@ spec:
             preStop:  # keeps accepting connections until the Service has dropped the pod
               exec: {command: [sleep, "5"]}
           resources:  # a node uses about one core, and sizes its collection cache by the memory limit
-            requests: {cpu: "1", memory: 2Gi}
-            limits: {memory: 2Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: "1"
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: secret, mountPath: /etc/respkv/secret, readOnly: true}
@@ -187,7 +199,7 @@ spec:
       volumes:
         - name: secret
           secret:
-            secretName: respkv
+            secretName: "respkv"
             defaultMode: 288  # 0440
             items: [{key: cluster-secret, path: cluster-secret}]
         - name: node-ids
@@ -201,4 +213,5 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 10Gi}
+          requests: {storage: "10Gi"}
+# Generated from the Helm chart in conf/chart; checksum f34b0968cbd6.

@@ -1,0 +1,59 @@
+{{- /* Refuses values that the schema cannot reject, or not with a remedy. It renders nothing. */ -}}
+{{- $name := include "respkv.name" . -}}
+
+{{- /* A pod's revision label has the name and 11 more characters, and at most 63 in all. */ -}}
+{{- if not (regexMatch "^[a-z]([a-z0-9-]{0,50}[a-z0-9])?$" $name) -}}
+  {{- fail (print "The name " $name " must start with a letter, and have at most 52 letters, digits and hyphens. "
+      "Choose another release name, or set fullnameOverride.") -}}
+{{- end -}}
+
+{{- if lt (int .Values.nodes) (int .Values.founders) -}}
+  {{- fail (print "nodes cannot be below the " .Values.founders " founders. Raise nodes, or for a new cluster without "
+      "fault tolerance, set founders=1.") -}}
+{{- end -}}
+
+{{- with ((.Values.resources).limits).memory -}}
+  {{- if lt (include "respkv.bytes" . | int64) (include "respkv.bytes" "128Mi" | int64) -}}
+    {{- fail (print "resources.limits.memory is " . ", but a node needs at least 128Mi. Use a value such as 2Gi.") -}}
+  {{- end -}}
+{{- end -}}
+
+{{- if .Values.backup.enabled -}}
+  {{- if not .Values.backup.destination -}}
+    {{- fail "The backup has no destination. Set backup.destination, such as s3://BUCKET/PREFIX." -}}
+  {{- else if and (hasPrefix "/" .Values.backup.destination) (not .Values.backup.existingClaim) -}}
+    {{- fail "backup.destination is a directory, which needs a volume. Set backup.existingClaim." -}}
+  {{- end -}}
+{{- end -}}
+
+{{- if hasKey (.Values.podLabels | default dict) "app.kubernetes.io/name" -}}
+  {{- fail "The chart selects its pods by app.kubernetes.io/name. Remove that label from podLabels." -}}
+{{- end -}}
+
+{{- /* The options that the chart controls, as patterns, each with its remedy. */ -}}
+{{- $controlled := dict
+    "dir|bind|host|join|(cluster-|peer-|metrics-)?port" "The pods and Services depend on its value."
+    "node" (print "Use the ConfigMap " $name "-node-ids.")
+    "zone" "It comes from the pod's label topology.kubernetes.io/zone."
+    "cluster-(id|nodes|replicas|shards)" "Use nodes, founders and shards."
+    "(requirepass|cluster-(alternate-)?secret)(-file)?" "Use auth.existingSecret."
+    "tls-(port|cluster|cluster-port|auth-clients|(cert|key|ca-cert)-file)" "Use the values under tls."
+    "sentinel-port" "Use sentinel.enabled." -}}
+{{- if include "respkv.maxmemory" . -}}
+  {{- $_ := set $controlled "maxmemory" "Use maxmemoryPercent, or set that to 0 to allow this option." -}}
+{{- end -}}
+{{- $options := keys (.Values.options | default dict) -}}
+{{- range .Values.extraEnv -}}
+  {{- if has .name (list "POD_NAME" "POD_NAMESPACE" "DOMAIN" "RESPKVCLI_AUTH") -}}
+    {{- fail (print "The chart sets the variable " .name ". Remove it from extraEnv.") -}}
+  {{- else if hasPrefix "RESPKV_" .name -}}
+    {{- $options = append $options (.name | trimPrefix "RESPKV_" | lower | replace "_" "-") -}}
+  {{- end -}}
+{{- end -}}
+{{- range $option := $options -}}
+  {{- range $pattern, $remedy := $controlled -}}
+    {{- if regexMatch (printf "^(%s)$" $pattern) $option -}}
+      {{- fail (print "The chart controls the option " $option ", so remove it from options and extraEnv. " $remedy) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}

@@ -1,0 +1,100 @@
+# Every value of the chart, with its default. docs/kubernetes.md has the procedures.
+#
+# `helm upgrade` restarts no node; its notes print the commands that do. It compares these values with the installed
+# cluster and refuses unsafe changes. `helm rollback`, `helm template` and Argo CD cannot make that comparison.
+
+image:
+  repository: respkv  # your build of conf/Dockerfile
+  tag: ""  # empty means the chart's appVersion; TAG@sha256:... pins a digest
+  pullPolicy: IfNotPresent
+imagePullSecrets: []  # such as [{name: registry}]
+
+# The name of the StatefulSet and the client Service, called NAME below. Empty means RELEASE-respkv, or RELEASE-ALIAS
+# under an alias; if both parts are equal, only one is used. It cannot change later.
+fullnameOverride: ""
+
+# The number of pods. Those beyond the founders hold no data until you give them replicas with `respkv shard`.
+nodes: 3
+# To lower `nodes` by one, run `respkv node remove` for the last pod's node, and confirm its id here.
+removedNode: ""
+# The nodes (1, 3 or 5) and shards of a new cluster. Each founder gets a replica of every shard.
+# Neither value can change later: use `nodes` and `respkv shard`.
+founders: 3
+shards: 1
+
+# Each node's volume; see docs/sizing.md. `helm uninstall` keeps the volumes, the Secret and the node ids.
+storage:
+  size: 10Gi
+  className: ""  # empty means the default class
+
+# A node uses about one core. The memory request defaults to the limit. Below 2Gi, see docs/sizing.md#in-a-container.
+resources:
+  requests: {cpu: "1"}
+  limits: {memory: 2Gi}
+# `maxmemory` as a percentage of the memory limit. It counts keys, search indexes and cached collections; the rest is
+# for buffers, snapshots and the kernel's cache. It is not set with 0, without a limit, or with the RocksDB engine.
+maxmemoryPercent: 40
+
+auth:
+  # A Secret with the keys `password` and `cluster-secret`. If empty, the chart generates the Secret NAME once.
+  # Set it with `helm template`, which would generate new secrets on every run, and with Argo CD, which is told to skip
+  # the generated Secret for that reason.
+  existingSecret: ""
+
+tls:
+  # Requires TLS on all ports except the metrics port. Switching it later needs downtime.
+  enabled: false
+  # A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Empty means NAME-tls. The certificate needs
+  # the usages `server auth` and `client auth`.
+  existingSecret: ""
+  # The name that the archiver, joining nodes and `respkv` commands expect in the certificate. Empty means
+  # NAME.NAMESPACE.svc. Cluster and Sentinel clients connect to pods, so they also need *.NAME-peers.NAMESPACE.svc.
+  serverName: ""
+  authClients: false  # whether clients must present a certificate too
+
+sentinel:
+  # Opens port 26379. The master's name is `mymaster`, unless `options` has sentinel-master-name. The port needs no
+  # password, unless `extraEnv` has RESPKV_SENTINEL_PASSWORD.
+  enabled: false
+
+# Runs the archiver; see docs/backup.md. It shares the nodes' image, security context, nodeSelector and tolerations.
+backup:
+  enabled: false
+  destination: ""  # s3://BUCKET/PREFIX, or a directory below /backup
+  existingSecret: ""  # a Secret with the AWS_* variables
+  existingClaim: ""  # a PersistentVolumeClaim to mount at /backup
+  serviceAccountName: ""
+  retention: 7d
+  baseEvery: 1d
+  resources:  # its memory does not grow with the data
+    requests: {cpu: 250m}
+    limits: {memory: 512Mi}
+
+# For the Prometheus Operator. The alerts tell clusters apart by namespace and job, so the job is respkv/NAME, or
+# respkv if that is NAME.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}  # those by which your Prometheus selects ServiceMonitors
+
+# Further options from docs/reference/options.md, such as {max-data-bytes: 4gb, maxmemory-policy: allkeys-lru}.
+options: {}
+# Further variables of the nodes, for options that come from a Secret.
+extraEnv: []
+
+# `required` gives each node its own machine. With `preferred`, the loss of one machine can cost the majority.
+podAntiAffinity: required
+nodeAffinity: {}
+zoneSpread: ScheduleAnyway  # use DoNotSchedule if every machine has a zone label
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
+podSecurityContext:  # set the three ids to null if the platform assigns them
+  runAsNonRoot: true
+  runAsUser: 6379
+  runAsGroup: 6379
+  fsGroup: 6379
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}

@@ -1,0 +1,84 @@
+"""Renders conf/chart without a cluster. `python -m tests.support.chart` regenerates the manifests in conf/ from it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from tests.support.cluster import ROOT, START_S
+from tests.support.deployment import BACKUP_MANIFEST, MANIFEST, TOOLS, load_yaml
+
+CHART = ROOT / "conf/chart"
+HELM = TOOLS / "helm"
+
+_NODES_HEADER = """\
+# A three-node respkv cluster. docs/kubernetes.md explains how to create the Secret, scale the cluster and upgrade it.
+#
+# Set `image` to your build of the container image before you apply this file.
+"""
+_BACKUP_HEADER = """\
+# The archiver, which continuously backs up the cluster of kubernetes.yaml to S3. It belongs in the same namespace, and
+# needs the Secret `respkv-backup` with the AWS_* variables.
+#
+# Set `image` and the destination before you apply this file.
+"""
+_BACKUP = {"enabled": True, "destination": "s3://bucket/prefix", "existingSecret": "respkv-backup"}
+
+
+class Refused(Exception):
+    """Helm has failed. The argument is its error output."""
+
+
+def helm(*arguments: str | Path, values: Mapping[str, Any] | None = None) -> str:
+    """Runs a Helm command that needs no cluster, and returns its output. Raises Refused."""
+    done = subprocess.run(
+        [HELM, *arguments, "--values=-"],
+        input=json.dumps(values or {}),
+        env={"KUBECONFIG": os.devnull},
+        capture_output=True,
+        text=True,
+        timeout=START_S,
+    )
+    if done.returncode:
+        raise Refused(done.stderr + done.stdout)
+    return done.stdout
+
+
+def render(
+    values: Mapping[str, Any] | None = None, release: str = "respkv", namespace: str = "default", chart: Path = CHART
+) -> dict[tuple[str, str], Any]:
+    """Returns the Kubernetes objects by kind and name. Raises Refused."""
+    text = helm("template", release, chart, "--namespace", namespace, values=values)
+    return {(each["kind"], each["metadata"]["name"]): each for each in load_yaml(text) if each}
+
+
+def stamp(text: str) -> str:
+    """Returns the line that follows `text` in a manifest. Its checksum reveals a stale or edited file without Helm."""
+    files = [CHART / "Chart.yaml", CHART / "values.yaml", *sorted(CHART.glob("templates/[!.]*"))]
+    checksum = hashlib.sha256(b"".join(file.read_bytes() for file in files) + text.encode())
+    return f"# Generated from the Helm chart in conf/chart; checksum {checksum.hexdigest()[:12]}.\n"
+
+
+def manifests() -> dict[Path, str]:
+    """Returns the text that each manifest should have."""
+    return {
+        MANIFEST: _manifest(_NODES_HEADER, {}),
+        BACKUP_MANIFEST: _manifest(_BACKUP_HEADER, {"backup": _BACKUP}, "--show-only=templates/backup.yaml"),
+    }
+
+
+def _manifest(header: str, values: dict[str, Any], *flags: str) -> str:
+    output = helm("template", "respkv", CHART, *flags, values=values | {"auth": {"existingSecret": "respkv"}})
+    text = header + re.sub(r"^(# Source: .*)?\n", "", output, flags=re.M)  # blank lines vary with Helm's version
+    return text + stamp(text)
+
+
+if __name__ == "__main__":
+    for path, content in manifests().items():
+        path.write_text(content)
