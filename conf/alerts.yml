@@ -77,6 +77,23 @@ groups:
           summary: The disk of {{ $labels.instance }} will be full within six hours.
           runbook_url: docs/operations.md#full-disk
 
+      - alert: RespkvMemoryHigh
+        expr: respkv_memory_used_bytes / respkv_memory_limit_bytes > 0.85
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its container's or machine's memory."
+          runbook_url: docs/monitoring.md#memory
+
+      # A cache normally stays at maxmemory. If its policy finds nothing to evict, RespkvNodeDegraded fires.
+      - alert: RespkvNearMaxmemory
+        expr: respkv_maxmemory_used_bytes / (respkv_maxmemory_bytes > 0) > 0.9 and respkv_eviction_enabled == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of maxmemory, above which writes fail."
+          runbook_url: docs/monitoring.md#memory
+
       - alert: RespkvNodeDegraded
         expr: respkv_degraded{resource!~"disk|reads"} == 1
         for: 1m

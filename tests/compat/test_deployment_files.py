@@ -47,6 +47,11 @@ HEALTHY = {
     'replica_compared_timestamp_seconds{instance="n1",shard="0"}': 0,
     'disk_free_bytes{instance="n1"}': 10_000,
     'disk_headroom_bytes{instance="n1"}': 100,
+    'memory_used_bytes{instance="n1"}': 800,
+    'memory_limit_bytes{instance="n1"}': 1000,
+    'maxmemory_used_bytes{instance="n1"}': 440,
+    'maxmemory_bytes{instance="n1"}': 500,
+    'eviction_enabled{instance="n1"}': 0,
     'degraded{instance="n1",resource="memory"}': 0,
     'degraded{instance="n1",resource="disk"}': 0,
     READS_HANG: 0,
@@ -93,6 +98,12 @@ SITUATIONS: dict[str, tuple[int, dict[str, int | str], dict[str, dict[str, str]]
     "disk full": (3, {"disk_free_bytes": 99}, {"DiskFull": NODE}),
     "disk quota": (3, {'degraded{instance="n1",resource="disk"}': 1}, {"DiskFull": NODE}),
     "degraded": (3, {'degraded{instance="n1",resource="memory"}': 1}, {"NodeDegraded": NODE | {"resource": "memory"}}),
+    "memory high": (3, {"memory_used_bytes": 860}, {"MemoryHigh": NODE}),
+    "memory high in a cache": (3, {"memory_used_bytes": 860, "eviction_enabled": 1}, {"MemoryHigh": NODE}),
+    "memory peak": (2, {"memory_used_bytes": "800 950 950"}, {}),
+    "near maxmemory": (6, {"maxmemory_used_bytes": 460}, {"NearMaxmemory": NODE}),
+    "cache at maxmemory": (20, {"maxmemory_used_bytes": 501, "eviction_enabled": 1}, {}),
+    "no maxmemory": (20, {"maxmemory_bytes": 0}, {}),
     "reads hang": (3, {READS_HANG: 1}, {"DiskReadsHang": NODE | {"resource": "reads"}}),
     "one read hung": (8, {READS_HANG: "0 1 0x6"}, {"DiskReadsHang": NODE | {"resource": "reads"}}),
     "hang between scrapes": (8, {"hung_reads_total": "0 1x7"}, {"DiskReadsHang": NODE | {"resource": "reads"}}),
@@ -271,6 +282,11 @@ def test_every_alert_is_tested_and_documented_and_links_to_a_runbook(rules: list
         assert anchor in anchors(ROOT / page), rule["alert"]
 
 
+@pytest.mark.parametrize("file", [ALERTS, ROOT / "conf/grafana.json"], ids=["alerts", "grafana"])
+def test_no_query_matches_the_process_metrics_of_other_jobs(file: Path) -> None:
+    assert re.findall(r'process_\w+\b(?!\{job=\\?"respkv\\?")', file.read_text()) == []
+
+
 def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tests(tmp_path: Path) -> None:
     assumed = {
         (f"respkv_{series.partition('{')[0]}", frozenset(re.findall(r'(\w+)="', series)) - {"instance"})
@@ -283,7 +299,7 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
 
     def served() -> set[tuple[str, frozenset[str]]]:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=START_S) as response:
-            samples = re.findall(r"^(respkv_\w+)(.*)", response.read().decode(), re.M)
+            samples = re.findall(r"^(\w+)(.*)", response.read().decode(), re.M)
         return {(name, frozenset(re.findall(r'(\w+)="', rest))) for name, rest in samples}
 
     with running_cluster(tmp_path, nodes=1, shards=1, start=False) as cluster:
@@ -295,7 +311,7 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
         cluster.change("shard", "replicas", "2", "--no-wait")  # waits for disk space on n2
         wait_until(lambda: ("respkv_change_progress_ratio", frozenset()) in served(), "the change is reported")
         assert assumed - served() == set()
-        drawn = set(re.findall(r"respkv_\w+", (ROOT / "conf/grafana.json").read_text()))
+        drawn = set(re.findall(r"(?:respkv|process)_\w+", (ROOT / "conf/grafana.json").read_text()))
         assert drawn - {name for name, _ in served()} == set()
 
 

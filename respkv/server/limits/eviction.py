@@ -176,6 +176,11 @@ class Evictor(Service):
         self._usage = Frequency if algorithm == "lfu" else Recency if algorithm == "lru" and is_limited else None
         self.poll()
 
+    @property
+    def maxmemory_used_bytes(self) -> int:
+        """The usage that the last poll compared with `maxmemory`; 0 without that limit. Any thread may read it."""
+        return self._memory.used_bytes
+
     def key_bytes(self) -> int:
         return sum(keys_bytes(replica.machine.db, self._rng) for replica in self._replicas)
 

@@ -12,6 +12,7 @@ from respkv.server.metrics.cold_reads import register_cold_read_metrics
 from respkv.server.metrics.counters import CROSS_SHARD_COUNTERS, MIGRATION_COUNTERS
 from respkv.server.metrics.membership import MEMBERSHIP_GAUGES
 from respkv.server.metrics.prometheus import Metrics
+from respkv.server.metrics.resources import register_resource_metrics
 from respkv.server.metrics.shortages import register_shortage_gauges, rejecting_resources
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
@@ -33,6 +34,7 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     metrics.register("connected_clients", "Open client connections.", lambda: len(sources.clients))
     metrics.register("peers_connected", "Connected peers.", lambda: len(sources.peers.links))
     metrics.register("journal_bytes", "Size of the journal's files.", lambda: sources.journal.file_bytes)
+    register_resource_metrics(metrics, sources)
     register_shortage_gauges(metrics, sources)
     register_cold_read_metrics(metrics, sources.fetch_pool)
     sources.overload.register(metrics)

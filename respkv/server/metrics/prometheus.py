@@ -40,7 +40,7 @@ class Gauge(Generic[_State]):
 
 
 class Metrics(Collector):
-    """The metrics of one node; all names begin with `respkv_`."""
+    """The metrics of one node. Their names begin with `respkv_`, except for the standard `process_` metrics."""
 
     def __init__(self) -> None:
         self._read: list[Callable[[], list[Metric]]] = []
@@ -53,13 +53,14 @@ class Metrics(Collector):
         *,
         kind: Literal["counter", "gauge"] = "gauge",
         labels: tuple[str, ...] = (),
+        prefix: Literal["respkv", "process"] = "respkv",
     ) -> None:
-        """Adds the metric `respkv_<name>`. `about` is its help text, and `read` returns its current value.
+        """Adds the metric `<prefix>_<name>`. `about` is its help text, and `read` returns its current value.
 
         With `labels`, `read` returns a mapping from label values to numbers.
         """
         family = CounterMetricFamily if kind == "counter" else GaugeMetricFamily
-        self._read.append(lambda: [_metric(family, name, about, labels, read())])
+        self._read.append(lambda: [_metric(family, name, about, labels, read(), prefix)])
 
     def register_gauges(self, read_state: Callable[[], _State], gauges: Sequence[Gauge[_State]]) -> None:
         """Adds gauges that are consistent with each other, because each scrape calls `read_state` once."""
@@ -120,8 +121,9 @@ def _metric(
     about: str,
     labels: tuple[str, ...],
     value: Number | Labelled,
+    prefix: str = "respkv",
 ) -> Metric:
-    metric = family(f"respkv_{name}", about, labels=labels)
+    metric = family(f"{prefix}_{name}", about, labels=labels)
     for values, number in value.items() if isinstance(value, Mapping) else (((), value),):
         metric.add_metric(values, number)
     return metric
