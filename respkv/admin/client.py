@@ -20,6 +20,7 @@ from respkv.address import HostPort, connect_host
 from respkv.admin.client_name import CLIENT_NAME
 from respkv.admin.tls import (
     NODE_OPTIONS,
+    ClientTls,
     TlsOptionError,
     TlsOptions,
     describe_error,
@@ -116,7 +117,7 @@ class Address:
     port: int
     password: str = field(default="", repr=False)
     user: str = ""
-    tls: ssl.SSLContext | None = field(default=None, compare=False, repr=False)
+    tls: ClientTls | None = field(default=None, compare=False, repr=False)
     tls_options: TlsOptions = field(default=TlsOptions(), compare=False, repr=False)
     relay_to: str = ""
     announced_by: str = field(default="", compare=False, repr=False)
@@ -145,7 +146,7 @@ class Address:
 
     def with_tls(self, options: TlsOptions) -> Address:
         """Returns this address for a TLS connection with `options`. Raises TlsOptionError."""
-        return replace(self, tls=options.context(), tls_options=options)
+        return replace(self, tls=ClientTls(options), tls_options=options)
 
     def with_node_tls(self, config: Config) -> Address:
         """Returns this address for a TLS connection whose options default to the environment, then to a node's files.
@@ -155,28 +156,36 @@ class Address:
         own = TlsOptions.of_node(config)
         options = self.tls_options.with_defaults(TlsOptions.from_environment()).with_defaults(own)
         try:
-            context = options.context()
+            tls = ClientTls(options)
         except TlsOptionError as error:
             is_own = getattr(options, error.option) == getattr(own, error.option)
             raise ConfigError(NODE_OPTIONS[error.option] if is_own else error.describe_option(), str(error)) from None
-        if config.tls_ciphers:
-            with suppress(ssl.SSLError):  # the node itself reports an invalid list
-                context.set_ciphers(config.tls_ciphers)
-        if own.cacert and options.cacert == own.cacert:
-            context.check_hostname = bool(options.sni)
-            if config.tls_ca_cert_dir is not None:
-                context.load_verify_locations(capath=config.tls_ca_cert_dir)
-        return replace(self, tls=context, tls_options=options)
+
+        def use_node_settings(context: ssl.SSLContext) -> None:
+            if config.tls_ciphers:
+                with suppress(ssl.SSLError):  # the node itself reports an invalid list
+                    context.set_ciphers(config.tls_ciphers)
+            if own.cacert and options.cacert == own.cacert:
+                context.check_hostname = bool(options.sni)
+                if config.tls_ca_cert_dir is not None:
+                    context.load_verify_locations(capath=config.tls_ca_cert_dir)
+
+        tls.adjust(use_node_settings)
+        return replace(self, tls=tls, tls_options=options)
 
     def of_node(self, config: Config) -> Address:
         """Returns this address of a local node, with TLS if the port is its `tls-port`. Raises ConfigError."""
         if config.tls_port != self.port:
             return self
         address = self.with_node_tls(config)
+
+        def trust_local_node(context: ssl.SSLContext) -> None:
+            context.check_hostname = False  # a certificate seldom lists the loopback address
+            if not address.tls_options.cacert:
+                context.verify_mode = ssl.CERT_NONE
+
         assert address.tls is not None
-        address.tls.check_hostname = False  # a certificate seldom lists the loopback address
-        if not address.tls_options.cacert:
-            address.tls.verify_mode = ssl.CERT_NONE
+        address.tls.adjust(trust_local_node)
         return address
 
     @classmethod
@@ -297,7 +306,7 @@ def connect(address: Address, timeout_s: float) -> socket.socket:
     found = socket.create_connection((address.host, address.port), min(timeout_s, _CONNECT_S))
     if address.tls is not None:
         try:
-            found = address.tls.wrap_socket(found, server_hostname=address.tls_options.sni or address.host)
+            found = address.tls.context().wrap_socket(found, server_hostname=address.tls_options.sni or address.host)
         except OSError as error:
             found.close()
             raise ConnectionError(explain_handshake(error, address.tls_options)) from None

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Mapping
+import threading
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Final
@@ -24,6 +25,7 @@ from urllib.parse import parse_qsl, urlencode
 
 from respkv.config import Config
 from respkv.config.secret_file import password_from_environment
+from respkv.net.tls_files import Stamp, reload_problem, stamp_of
 
 VARIABLE_PREFIX: Final = "RESPKVCLI_"
 FLAGS: Final = ("cert", "key", "cacert", "sni")
@@ -128,6 +130,55 @@ class TlsOptions:
             if is_encrypted:
                 raise TlsOptionError("key_pass", f"{key} is encrypted; its passphrase is missing or wrong") from None
             raise TlsOptionError("cert", f"{self.cert} or its key is unusable: {error.reason or 'corrupt'}") from None
+
+
+class ClientTls:
+    """A thread-safe source of the context for `options`, which it rebuilds when their files have changed.
+
+    The constructor raises TlsOptionError.
+    """
+
+    def __init__(self, options: TlsOptions) -> None:
+        self._options = options
+        self._paths = [Path(name) for name in (options.cert, options.key, options.cacert) if name]
+        self._adjustments: list[Callable[[ssl.SSLContext], None]] = []
+        self._lock = threading.Lock()
+        self._stamp = stamp_of(self._paths)
+        self._rejected: Stamp | None = None
+        self._context = options.context()
+
+    def adjust(self, adjustment: Callable[[ssl.SSLContext], None]) -> None:
+        """Applies `adjustment` to the current context and to all later ones."""
+        adjustment(self._context)
+        self._adjustments.append(adjustment)
+
+    def context(self) -> ssl.SSLContext:
+        """Returns the context for a new connection. While the files are unusable, that is the previous one."""
+        with self._lock:
+            if (stamp := stamp_of(self._paths)) != self._stamp:
+                try:
+                    self._context, self._stamp = self._rebuild(), stamp
+                except (OSError, ValueError) as error:
+                    if stamp != self._rejected:
+                        _log_not_renewed(str(error))
+                    self._rejected = stamp
+            return self._context
+
+    def _rebuild(self) -> ssl.SSLContext:
+        for path in self._paths:
+            if problem := reload_problem(path):
+                raise ValueError(problem)
+        context = self._options.context()
+        for adjustment in self._adjustments:
+            adjustment(context)
+        return context
+
+
+def _log_not_renewed(reason: str) -> None:
+    import structlog  # slow to import, and most tools have no log
+
+    if structlog.is_configured():  # otherwise it would print to standard output, which may carry an export
+        structlog.get_logger().warning("certificates_not_renewed", reason=reason)
 
 
 def _read_pem(option: str, file: str, kind: str) -> bytes:

@@ -23,10 +23,13 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from respkv.config import Config, ConfigError
+from respkv.net.tls_files import Stamp, files_at, reload_problem, stamp_of
+from respkv.net.validity import Validity, validity_by_role
 
 _VERSIONS: Final = {
     "tlsv1.2": ssl.TLSVersion.TLSv1_2,
@@ -80,11 +83,80 @@ def peer_contexts(config: Config) -> PeerTls:
     return PeerTls(config.tls_cluster, for_peers(config, dials=True), for_peers(config, dials=False))
 
 
-def check(config: Config) -> None:
-    """Raises ConfigError if a required TLS context cannot be built from `config`."""
-    if config.tls_port or config.tls_cluster_port:
-        for_clients(config)
-    peer_contexts(config)
+class Contexts(NamedTuple):
+    """All TLS contexts of a node.
+
+    Attributes:
+        options, stamp: identify the options and files that they were built from.
+        validity: that of the loaded certificates, by role.
+        peer_problem: why a peer with the same CAs would have rejected the certificate when it was loaded, or "".
+    """
+
+    options: tuple[object, ...]
+    stamp: Stamp
+    clients: ssl.SSLContext | None
+    peers: PeerTls
+    validity: dict[str, Validity]
+    peer_problem: str
+
+
+def load(config: Config) -> Contexts:
+    """Builds the contexts that `config` requires. Raises ConfigError."""
+    before = stamp(config)
+    clients = for_clients(config) if config.tls_port or config.tls_cluster_port else None
+    peers = peer_contexts(config)
+    return Contexts(options_of(config), before, clients, peers, _validity(config), _peer_problem(peers))
+
+
+def reload(config: Config) -> Contexts:
+    """Works like `load`, but also rejects files that are being written."""
+    before = stamp(config)
+    for option, path in _paths(config).items():
+        if problem := reload_problem(path):
+            raise ConfigError(option, problem)
+    contexts = load(config)
+    if stamp(config) != before:
+        raise ConfigError("tls-cert-file", "the TLS files changed while they were read")
+    return contexts
+
+
+def stamp(config: Config) -> Stamp:
+    return stamp_of(_paths(config).values())
+
+
+def _paths(config: Config) -> dict[str, Path]:
+    """Returns the files and directories in use, by option."""
+    paths = {"tls-cert-file": config.tls_cert_file, "tls-key-file": config.tls_key_file}
+    if config.tls_auth_clients != "no" or config.tls_cluster != "no":
+        paths |= {"tls-ca-cert-file": config.tls_ca_cert_file, "tls-ca-cert-dir": config.tls_ca_cert_dir}
+    return {option: path for option, path in paths.items() if path is not None} if is_used(config) else {}
+
+
+def _validity(config: Config) -> dict[str, Validity]:
+    paths = _paths(config)
+
+    def read(option: str) -> bytes:
+        try:
+            return b"".join(file.read_bytes() for file in files_at(paths[option])) if option in paths else b""
+        except OSError:  # monitoring must not reject what OpenSSL has accepted
+            return b""
+
+    return validity_by_role(read("tls-cert-file"), read("tls-ca-cert-file") + read("tls-ca-cert-dir"))
+
+
+def _peer_problem(peers: PeerTls) -> str:
+    """Runs a handshake between the two contexts in memory. It reveals a chain or bundle that lacks a certificate."""
+    if peers.dials is None or peers.listens is None:
+        return ""
+    sent, received = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = [peers.dials.wrap_bio(received, sent), peers.listens.wrap_bio(sent, received, server_side=True)]
+    try:
+        for end in ends * 2:  # both ends have verified after two round trips
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+    except ssl.SSLError as error:
+        return f"other nodes would reject the certificate: {getattr(error, 'verify_message', error.reason)}"
+    return ""
 
 
 def _context(protocol: int, config: Config) -> ssl.SSLContext:
@@ -142,6 +214,6 @@ def _load(option: str, value: object, load: Callable[[], object]) -> None:
         reason = getattr(error, "reason", None) or error.strerror or error.args[0]
         if "PEM lib" in reason:  # OpenSSL gives no details
             reason = "a certificate or key is corrupt, or tls-key-file-pass is not the key's password"
-        elif reason == "KEY_VALUES_MISMATCH":
+        elif reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
             reason = "tls-key-file is not the key of this certificate"
         raise ConfigError(option, f"{value} cannot be used: {reason}") from None

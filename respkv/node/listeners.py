@@ -17,9 +17,9 @@ from typing import Final
 import structlog
 
 from respkv.address import connect_host
-from respkv.config import Config, ConfigError
+from respkv.config import ConfigError
 from respkv.config.live import Live
-from respkv.net import handshakes, shared_port, tls
+from respkv.net import handshakes, shared_port
 from respkv.net.handshakes import HandshakeListener
 from respkv.net.listener import listen, listen_unix, serve
 from respkv.net.pending import PendingConnections
@@ -97,7 +97,7 @@ class ClientListeners:
                     return  # listening on `::1` alone would divert that server's clients of `localhost`
 
     def _serve_tls(self, sockets: Sequence[socket.socket], factory: _Factory, pending: PendingConnections) -> _Listener:
-        self._context = self._context or tls.for_clients(self._live.config)
+        assert self._context is not None
         return HandshakeListener(sockets, pending, factory, self._handshake)
 
     async def _handshake(self, protocol: asyncio.BaseProtocol, sock: socket.socket, _address: object) -> bool:
@@ -138,10 +138,9 @@ class ClientListeners:
         await self._open_everywhere(shared_port.OPTION, listen_at)
         self._opening_shared = None
 
-    def renew(self, config: Config) -> None:
-        """Uses the certificates of `config` for new TLS connections. Raises ConfigError if they are unusable."""
-        if self._context is not None:
-            self._context = tls.for_clients(config)
+    def use_tls(self, context: ssl.SSLContext | None) -> None:
+        """Uses `context` for new TLS connections. Call it before a TLS port is opened."""
+        self._context = context
 
     def close(self) -> None:
         if self._opening_shared is not None:

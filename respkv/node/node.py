@@ -43,7 +43,7 @@ from respkv.node.listeners import ClientListeners
 from respkv.node.own_address import with_routed_addresses
 from respkv.node.recovery.start import prepare_directory
 from respkv.node.reset_users import ResetRequests
-from respkv.node.secret_reload import SecretReloader
+from respkv.node.secret_reload import CertificateReloader, SecretReloader
 from respkv.node.start_progress import StartProgress
 from respkv.peers.peers import Peers
 from respkv.peers.service import TICK_S
@@ -138,12 +138,15 @@ class Node:
             self._write_pid()
             endpoint = await self._open_metrics_port() if config.metrics_port else None
             self._worker = Worker(self._loop, "maintenance")
+            self._certificates = CertificateReloader(self.live, self._use_tls)
             self.core = core = self._make_core(directory)
         self.live.watch(core.peers.use_secrets)
+        self.live.guard(core.peers.check_tls)
         startup.watch_address(config, core.maps)
         server = core.server
         self._connection_limit = ConnectionLimit(self.live, core.replicas.values(), lambda: len(core.topology.nodes))
         self._listeners = ClientListeners(self._loop, self.live, server.connect, server.clients.capacity.pending)
+        self._use_tls(self._certificates.contexts)
         self._keep_running(self._sync_periodically())
         if endpoint is not None:
             endpoint.attach(server.metric_sources, self._fsync_seconds, self._pending_max)
@@ -155,6 +158,8 @@ class Node:
             self._keep_running(self._directory.run())
         self._keep_running(self._tick())
         self._keep_running(self._maintain())
+        self._keep_running(SecretReloader(self.live).run())
+        self._keep_running(self._certificates.run())
         self._keep_running(self._progress.follow(server.readiness))
         self._keep_running(self._watch_users())
         self._keep_running(free_closed_engines(core.replicas.values(), self._worker))
@@ -166,7 +171,7 @@ class Node:
         self._keep_running(
             self._listeners.open_shared(lambda: not server.readiness.problem(), lambda: core.vetting.manifest.cluster)
         )
-        self._watch_certificates()
+        self._loop.add_signal_handler(signal.SIGHUP, self._certificates.force)
         log.info(
             "node_started",
             node=config.node,
@@ -230,7 +235,7 @@ class Node:
             disconnected=core.link_down,
             dirty=core.scheduler.schedule,
             configured=Topology.from_config(config).nodes,
-            tls=tls.peer_contexts(config),
+            tls=self._certificates.contexts.peers,
             on_peer_time=core.time_of_day.on_peer_time,
             on_topology_mismatch=core.on_topology_mismatch,
             pending_max=self._pending_max,
@@ -273,35 +278,10 @@ class Node:
             if file.read_bytes() == b"%d\n" % os.getpid():
                 file.unlink()
 
-    # -- certificates
-
-    def _watch_certificates(self) -> None:
-        """Reloads the certificates whenever CONFIG SET changes a TLS option or SIGHUP arrives."""
-        self._tls_options = tls.options_of(self.config)
-        self.live.guard(tls.check)
-        self.live.guard(self.core.peers.check_tls)
-        self.live.watch(self._on_config_change)
-        self._loop.add_signal_handler(signal.SIGHUP, self.renew_tls)
-
-    def _on_config_change(self, config: Config) -> None:
-        if tls.options_of(config) != self._tls_options:
-            self._tls_options = tls.options_of(config)
-            self.renew_tls()
-
-    def renew_tls(self) -> None:
-        """Reads the certificates again and uses them for new connections."""
-        self._loop.call_soon(self._renew_tls, self.live.config)
-
-    def _renew_tls(self, config: Config) -> None:
-        try:
-            tls.check(config)
-            self.core.peers.use_tls(tls.peer_contexts(config))
-            self._listeners.renew(config)
-        except ConfigError as error:
-            log.warning("certificates_not_renewed", option=error.option, reason=error.reason)
-        else:
-            if tls.is_used(config):
-                log.info("certificates_renewed")
+    def _use_tls(self, contexts: tls.Contexts) -> None:
+        self.core.peers.use_tls(contexts.peers)
+        self._listeners.use_tls(contexts.clients)
+        self.core.server.process.certificates = contexts.validity
 
     # -- periodic work
 
@@ -326,7 +306,7 @@ class Node:
             self.core.server.timekeeper.tick(self._clock.now() - due_at)
 
     async def _maintain(self) -> None:
-        trimmed, commands, secrets = 0, 0, SecretReloader(self.live)
+        trimmed, commands = 0, 0
         for count in itertools.count(TRIM_PASSES):
             before, commands = commands, self.core.server.stats.commands
             if count - trimmed >= TRIM_PASSES and commands - before < QUIET_COMMANDS:
@@ -335,7 +315,6 @@ class Node:
             await asyncio.sleep(MAINTENANCE_S)
             await self._directory.responds()
             self.core.maintain()
-            secrets.poll()
 
     async def _watch_users(self) -> None:
         server = self.core.server

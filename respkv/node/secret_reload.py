@@ -1,45 +1,175 @@
-"""Applies changes of `cluster.secret-file` to a running node.
+"""Applies changes of the cluster secret's file, and of the TLS certificates, key and CAs, to a running node.
 
-That file holds the secret with which nodes authenticate each other, and optionally an alternate one for rotation.
+The files are polled in a thread, so that a hung file system does not block the event loop. Unusable files change
+nothing, and are tried again at every poll.
 """
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeVar
 
 import structlog
 
+from respkv.config import Config, ConfigError
 from respkv.config.advice import secret_warnings
 from respkv.config.live import Live
-from respkv.config.secret_file import read_secrets
+from respkv.config.secret_file import OPTION, read_secrets
+from respkv.net import tls
+from respkv.system.thread_call import ThreadCall
+from respkv.system.threads import Worker
 
 log = structlog.get_logger()
 
+T = TypeVar("T")
 
-class SecretReloader:
-    """Keeps the secrets in the live configuration equal to those in the file. An unusable file changes nothing."""
+POLL_S: Final = 0.5
+HUNG_S: Final = 10.0
+
+
+class Reloader(ABC):
+    """Polls the files of `option` and related options, and logs each problem once. Its thread starts on first use."""
+
+    def __init__(self, live: Live, option: str) -> None:
+        self._live = live
+        self._option = option
+        self._problem = ""
+        self._wake = asyncio.Event()
+        self._worker: Worker | None = None
+
+    async def run(self) -> None:
+        """Polls until it is cancelled."""
+        try:
+            while True:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_S):
+                        await self._wake.wait()
+                self._wake.clear()
+                await self.poll()
+        finally:
+            self.close()
+
+    async def poll(self) -> None:
+        try:
+            await self._reload()
+        except ConfigError as error:
+            self._report(error.option, error.reason)
+        except (OSError, ValueError) as error:
+            self._report(self._option, str(error))
+        else:
+            self._problem = ""
+
+    def close(self) -> None:
+        if self._worker is not None:
+            self._worker.abandon()
+
+    @abstractmethod
+    async def _reload(self) -> None:
+        """Applies the files if they have changed. Raises ConfigError, OSError or ValueError."""
+
+    @abstractmethod
+    def _log_problem(self, option: str, reason: str) -> None: ...
+
+    def _report(self, option: str, reason: str) -> None:
+        if reason != self._problem:
+            self._log_problem(option, reason)
+        self._problem = reason
+
+    async def _in_thread(self, read: Callable[[], T]) -> T:
+        loop, call = asyncio.get_running_loop(), ThreadCall(read)
+        self._worker = self._worker or Worker(loop, "reload")
+        warning = loop.call_later(HUNG_S, self._report, self._option, "the file system does not respond")
+        try:
+            await self._worker.run(call.run)
+        finally:
+            warning.cancel()
+        return call.result()
+
+
+class SecretReloader(Reloader):
+    """Keeps the cluster secret and the alternate secret in the live configuration equal to those in their file."""
 
     def __init__(self, live: Live) -> None:
-        self._live = live
-        self._problem = ""
+        super().__init__(live, OPTION)
 
-    def poll(self) -> None:
-        """Reads the file again, unless it is a pipe, which can be read only once."""
-        config = self._live.config
-        file = config.cluster.secret_file
-        try:
-            if file is None or file.is_fifo():
-                return
-            secret, alternate = read_secrets(file)
-        except (OSError, ValueError) as error:
-            if str(error) != self._problem:
-                log.warning("cluster_secret_not_reloaded", reason=str(error))
-            self._problem = str(error)
+    async def _reload(self) -> None:
+        file = self._live.config.cluster.secret_file
+        if file is None or (secrets := await self._in_thread(lambda: _read_unless_pipe(file))) is None:
             return
-        self._problem = ""
+        config, (secret, alternate) = self._live.config, secrets
         cluster = dataclasses.replace(config.cluster, secret=secret, alternate_secret=alternate)
         if cluster != config.cluster:
             self._live.adapt(dataclasses.replace(config, cluster=cluster))
             log.info("cluster_secret_reloaded", has_alternate=bool(alternate))
             for option, reason in secret_warnings(self._live.config).items():
                 log.warning("unsafe_configuration", option=option, reason=reason)
+
+    def _log_problem(self, option: str, reason: str) -> None:
+        log.warning("cluster_secret_not_reloaded", option=option, reason=reason)
+
+
+def _read_unless_pipe(file: Path) -> tuple[str, str] | None:
+    return None if file.is_fifo() else read_secrets(file)  # a pipe can be read only once
+
+
+class CertificateReloader(Reloader):
+    """Passes new TLS contexts to `use` when the files or the TLS options change.
+
+    Files are loaded once two consecutive polls find them the same, because a renewal may write them one at a time.
+
+    Attributes:
+        contexts: those in use. The constructor loads the first ones, or raises ConfigError.
+    """
+
+    def __init__(self, live: Live, use: Callable[[tls.Contexts], None]) -> None:
+        super().__init__(live, "tls-cert-file")
+        self.contexts = self._checked = tls.load(live.config)
+        self._use = use
+        self._last_stamp = self.contexts.stamp
+        self._is_forced = False
+        live.guard(self._check_config)
+        live.watch(self._on_config_change)
+
+    def force(self) -> None:
+        """Reloads the files now, even if they are unchanged or the node's own CAs reject its certificate."""
+        self._is_forced = True
+        self._wake.set()
+
+    def _check_config(self, config: Config) -> None:
+        """Loads the files on the event loop, because CONFIG SET must reply whether they are usable."""
+        if tls.options_of(config) != self.contexts.options:
+            self._checked = tls.load(config)
+
+    def _on_config_change(self, config: Config) -> None:
+        if tls.options_of(config) != self.contexts.options:
+            self._install(self._checked)
+
+    async def _reload(self) -> None:
+        config, old = self._live.config, self.contexts
+        is_forced, self._is_forced = self._is_forced, False
+        if not tls.is_used(config):
+            return
+        previous, self._last_stamp = self._last_stamp, await self._in_thread(lambda: tls.stamp(config))
+        if is_forced:
+            self._problem = ""
+        elif self._last_stamp == old.stamp or self._last_stamp != previous:
+            return
+        new = await self._in_thread(lambda: tls.reload(config))
+        if new.peer_problem and not old.peer_problem and not is_forced:
+            raise ConfigError(self._option, f"{new.peer_problem}; to use it nevertheless, send SIGHUP")
+        if self.contexts is old:  # otherwise CONFIG SET has installed newer ones
+            self._install(new)
+
+    def _install(self, contexts: tls.Contexts) -> None:
+        self.contexts = contexts
+        self._use(contexts)
+        if tls.is_used(self._live.config):
+            log.info("certificates_renewed")
+
+    def _log_problem(self, option: str, reason: str) -> None:
+        log.warning("certificates_not_renewed", option=option, reason=reason)

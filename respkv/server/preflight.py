@@ -26,7 +26,7 @@ def check(config: Config) -> None:
     """Validates the configuration and creates the data directory. Raises ConfigError."""
     renamed(config.rename_command)
     _check_users(config)
-    tls.check(config)
+    tls.load(config)
     if config.unixsocket is not None and not config.unixsocket.parent.is_dir():
         raise ConfigError("unixsocket", f"{config.unixsocket}: no such directory")
     _check_directory(config)

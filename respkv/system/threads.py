@@ -149,9 +149,13 @@ class Worker:
         self._stopping.set()
         for other in self._others.values():
             other.stop()
+        self.abandon()
+        self._thread.join()
+
+    def abandon(self) -> None:
+        """Lets the first thread end after its jobs, without waiting for one that may hang."""
         self._jobs.append(None)
         self._ready.release()
-        self._thread.join()
 
     def _run(self) -> None:
         while True:

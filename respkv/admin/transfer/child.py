@@ -75,8 +75,12 @@ def _with_tls(address: Address, tls: NodeTls) -> Address:
     )
     address = address.with_node_tls(config)
     assert address.tls is not None
-    address.tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    address.tls.adjust(_allow_partial_chain)
     return address
+
+
+def _allow_partial_chain(context: ssl.SSLContext) -> None:
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
 
 
 def _exit_with_node(directory: str) -> None:

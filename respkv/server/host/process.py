@@ -6,17 +6,19 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from respkv.net.validity import Validity
 from respkv.server.host.memory import process_memory
 from respkv.system.clock import Clock
 
 
 class ProcessInfo:
-    """The run ID, start time and initial memory usage of this process, for INFO and MEMORY STATS."""
+    """The run ID, start time, initial memory usage and TLS certificates of this process, for INFO and MEMORY STATS."""
 
     def __init__(self, clock: Clock) -> None:
         self.run_id = secrets.token_hex(20)
         self.started_at = clock.unix_s()
         self.startup_bytes = process_memory().used
+        self.certificates: dict[str, Validity] = {}  # by role
 
 
 @dataclass(frozen=True, slots=True)

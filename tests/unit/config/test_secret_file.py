@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -53,10 +55,10 @@ def test_a_change_is_reloaded_and_an_unusable_file_changes_nothing(tmp_path: Pat
     file.write_text("hush-old\n")
     live = Live(loaded(file))
     reloader = SecretReloader(live)
-    with capture_logs() as logs:
+    with capture_logs() as logs, asyncio.Runner() as runner, closing(reloader):
         for content in ("hush-old\n", "hush-new\nhush-old\n", "", ""):
             file.write_text(content)
-            reloader.poll()
+            runner.run(reloader.poll())
     assert (live.config.cluster.secret, live.config.cluster.alternate_secret) == ("hush-new", "hush-old")
     events = [entry["event"] for entry in logs if entry["event"] != "unsafe_configuration"]  # the secrets are short
     assert events == ["cluster_secret_reloaded", "cluster_secret_not_reloaded"]
@@ -74,8 +76,8 @@ def test_a_short_secret_causes_a_warning_at_startup_and_on_rotation(tmp_path: Pa
     assert not preflight.warnings(config_with(long))
     reloader = SecretReloader(Live(config_with(long)))
     file.write_text(f"{long}\n{short}")
-    with capture_logs() as logs:
-        reloader.poll()
-        reloader.poll()
+    with capture_logs() as logs, asyncio.Runner() as runner, closing(reloader):
+        runner.run(reloader.poll())
+        runner.run(reloader.poll())
     assert [each["option"] for each in logs if each["event"] == "unsafe_configuration"] == ["cluster.alternate-secret"]
     assert short not in str(logs)

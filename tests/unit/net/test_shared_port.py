@@ -13,6 +13,7 @@ import trustme
 import uvloop
 
 from respkv.config import ConfigError, Live, load
+from respkv.net import tls
 from respkv.net.pending import PendingConnections
 from respkv.net.shared_port import SharedPort
 from respkv.node.listeners import ClientListeners
@@ -87,6 +88,7 @@ def test_a_node_that_stops_before_it_is_ready_never_opens_the_port() -> None:
 def test_the_port_uses_tls_and_renewed_certificates_if_the_node_has_a_tls_port(tmp_path: Path) -> None:
     port, file = free_ports(1), tmp_path / "server.pem"
     flags = {"tls_port": "6379", "tls_cert_file": str(file), "tls_auth_clients": "no"}
+    config = load(environ={}, flags={k.replace("_", "-"): v for k, v in flags.items()})
 
     def issue() -> str:
         issued = trustme.CA().issue_cert("localhost")
@@ -96,10 +98,11 @@ def test_the_port_uses_tls_and_renewed_certificates_if_the_node_has_a_tls_port(t
     async def scenario() -> None:
         with closing(make_listeners(port, **flags)) as listeners, closing(SharedPort()) as sibling:
             first = issue()
+            listeners.use_tls(tls.for_clients(config))
             await listeners.open_shared(lambda: True, lambda: "ours")
             assert await asyncio.to_thread(ssl.get_server_certificate, (HOST, port)) == first
             second = issue()
-            listeners.renew(load(environ={}, flags={k.replace("_", "-"): v for k, v in flags.items()}))
+            listeners.use_tls(tls.for_clients(config))
             assert await asyncio.to_thread(ssl.get_server_certificate, (HOST, port)) == second
             await sibling.open([HOST], port, 8, "ours")  # the renewed listener is still registered
 

@@ -32,7 +32,7 @@ def tls_error(**others: str) -> str:
     """Returns the error for a TLS configuration with these options, or "" if it is valid."""
     flags = {"tls-port": "7000", "tls-auth-clients": "no", "tls-cert-file": "cert", "tls-key-file": "key"}
     try:
-        tls.check(load(environ={}, flags=flags | {name.replace("_", "-"): value for name, value in others.items()}))
+        tls.load(load(environ={}, flags=flags | {name.replace("_", "-"): value for name, value in others.items()}))
     except ConfigError as error:
         return str(error)
     return ""

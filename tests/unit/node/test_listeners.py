@@ -17,7 +17,7 @@ import uvloop
 from structlog.testing import capture_logs
 
 from respkv.config import Config, ConfigError, Live, load
-from respkv.net import listener
+from respkv.net import listener, tls
 from respkv.net.pending import PendingConnections
 from respkv.node import listeners
 from tests.support.cluster import free_ports
@@ -36,10 +36,12 @@ async def served_certificates(ports: list[int]) -> list[bytes]:
 
 def make_listeners(config: Config) -> listeners.ClientListeners:
     loop = asyncio.get_running_loop()
-    return listeners.ClientListeners(loop, Live(config), lambda _: asyncio.Protocol(), PendingConnections())
+    made = listeners.ClientListeners(loop, Live(config), lambda _: asyncio.Protocol(), PendingConnections())
+    made.use_tls(tls.load(config).clients)
+    return made
 
 
-def test_listeners_can_be_renewed_and_closed_after_a_failed_renewal(tmp_path: Path) -> None:
+def test_listeners_can_be_renewed_and_closed(tmp_path: Path) -> None:
     file, first_port = tmp_path / "server.pem", free_ports(2)
     ports = [first_port, first_port + 1]
     flags = {"bind": "127.0.0.1", "tls-auth-clients": "no", "tls-cert-file": str(file)}
@@ -52,12 +54,9 @@ def test_listeners_can_be_renewed_and_closed_after_a_failed_renewal(tmp_path: Pa
         opened = make_listeners(config)
         await opened.open()
         try:
-            file.write_text("not a certificate")
-            with pytest.raises(ConfigError, match="tls-cert-file"):
-                opened.renew(config)
             assert await served_certificates(ports) == [old, old]
             new = issue_certificate(file)
-            opened.renew(config)
+            opened.use_tls(tls.for_clients(config))
             assert await served_certificates(ports) == [new, new]
         finally:
             opened.close()

@@ -1,0 +1,178 @@
+"""A node and the tools load renewed TLS files, and keep the old ones while the new ones are unusable."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import trustme
+from cryptography.hazmat.primitives import serialization
+from structlog.testing import capture_logs
+
+from respkv.admin.client import Address
+from respkv.config import Live, load
+from respkv.net import tls
+from respkv.node import secret_reload
+
+CERT, KEY, CA = FILES = Path("cert"), Path("key"), Path("ca")
+RENEWED = ["certificates_renewed"]
+ROOT = trustme.CA()
+
+
+def issued(authority: trustme.CA = ROOT, key_type: trustme.KeyType = trustme.KeyType.ECDSA) -> dict[Path, bytes]:
+    """Returns the contents of the files. Both the chain and the bundle have two certificates, and need the second."""
+    leaf = authority.create_child_ca().issue_cert("localhost", key_type=key_type)
+    return {
+        CERT: b"".join(pem.bytes() for pem in leaf.cert_chain_pems),
+        KEY: leaf.private_key_pem.bytes(),
+        CA: trustme.CA().cert_pem.bytes() + authority.cert_pem.bytes(),
+    }
+
+
+def write(contents: dict[Path, bytes], directory: Path = Path()) -> None:
+    for file, content in contents.items():
+        (directory / "next").write_bytes(content)
+        (directory / "next").rename(directory / file)
+
+
+class Node:
+    """A reloader that polls only when the test asks."""
+
+    def __init__(self, runner: asyncio.Runner) -> None:
+        flags = {"tls-port": "7000", "tls-cert-file": "cert", "tls-key-file": "key", "tls-ca-cert-file": "ca"}
+        self.live = Live(load(environ={}, flags=flags | {"tls-cluster": "yes"}))
+        self.used: list[tls.Contexts] = []
+        self.reloader = secret_reload.CertificateReloader(self.live, self.used.append)
+        self.runner = runner
+
+    def poll(self, times: int = 4) -> list[str]:
+        """Returns the reason, or else the name, of each logged event."""
+        with capture_logs() as logs:
+            for _ in range(times):
+                self.runner.run(self.reloader.poll())
+        return [entry.get("reason", entry["event"]) for entry in logs]
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
+    monkeypatch.chdir(tmp_path)
+    write(issued())
+    with asyncio.Runner() as runner, closing((node := Node(runner)).reloader):
+        yield node
+
+
+def test_every_swap_of_a_kubernetes_volume_is_loaded(node: Node) -> None:
+    assert node.poll() == []
+    for file in FILES:
+        file.unlink()
+        file.symlink_to("..data" / file)
+    for version in map(Path, "abc"):
+        version.mkdir()
+        write(issued(), version)
+        Path("next").symlink_to(version)
+        Path("next").rename("..data")
+        assert node.poll() == RENEWED
+
+
+def test_files_are_loaded_only_when_they_have_stopped_changing(node: Node) -> None:
+    for file, content in issued().items():
+        write({file: content})
+        assert node.poll(1) == []
+    assert node.poll(1) == RENEWED
+
+
+def cut(file: Path, offset: int) -> None:
+    """Truncates `file` at `offset` bytes into its last PEM block."""
+    os.truncate(file, file.read_bytes().rindex(b"-----BEGIN") + offset)
+
+
+def encrypt_key() -> None:
+    key, encryption = serialization.load_pem_private_key(KEY.read_bytes(), None), serialization.BestAvailableEncryption
+    KEY.write_bytes(key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption(b"x")))
+
+
+def replace_key_with_pipe() -> None:
+    KEY.unlink()
+    os.mkfifo(KEY)
+
+
+@pytest.mark.parametrize(
+    ("damage", "reason"),
+    [
+        (KEY.unlink, "key: No such file"),
+        (lambda: cut(KEY, 0), "key is incomplete"),
+        (lambda: cut(CERT, 3), "cert is incomplete"),
+        (lambda: cut(CERT, 100), "cert is incomplete"),
+        (lambda: cut(CA, 11), "ca is incomplete"),
+        (lambda: cut(CA, 20), "ca is incomplete"),
+        (lambda: os.truncate(CA, CA.stat().st_size - 4), "ca cannot be used"),
+        (lambda: write({CERT: issued()[CERT]}), "is not the key of this certificate"),
+        (lambda: write({KEY: issued(key_type=trustme.KeyType.RSA)[KEY]}), "is not the key of this certificate"),
+        (encrypt_key, "not the key's password"),
+        (replace_key_with_pipe, "key is not a regular file"),
+    ],
+)
+def test_unusable_files_are_logged_once_and_the_finished_ones_are_loaded(
+    node: Node, damage: Callable[[], None], reason: str
+) -> None:
+    tool = Address("localhost", 7000).of_node(node.live.config).tls
+    assert tool is not None
+    old = tool.context()
+    damage()
+    [logged] = node.poll()
+    assert reason in logged
+    node.live.set({"maxmemory": "1gb"})  # other options remain changeable
+    assert not node.used
+    with capture_logs() as logs:
+        assert tool.context() is tool.context() is old
+    assert [entry["event"] for entry in logs] == ["certificates_not_renewed"]
+
+    write(issued())
+    assert node.poll() == RENEWED
+    assert tool.context() is tool.context() is not old
+    assert (tool.context().check_hostname, tool.context().verify_mode) == (False, ssl.CERT_REQUIRED)
+
+
+@pytest.mark.parametrize("file", [CERT, CA])
+def test_files_that_peers_would_reject_are_loaded_only_by_force(node: Node, file: Path) -> None:
+    cut(file, 0)
+    [logged] = node.poll()
+    assert logged.startswith("other nodes would reject the certificate: unable to get")
+    node.reloader.force()
+    assert node.poll(1) == RENEWED
+
+
+def test_a_new_file_in_the_ca_directory_is_noticed(node: Node) -> None:
+    Path("trusted").mkdir()
+    node.live.set({"tls-ca-cert-dir": "trusted"})
+    assert node.poll() == []
+    trustme.CA().cert_pem.write_to_path("trusted/0123abcd.0")
+    assert node.poll() == RENEWED
+
+
+def test_a_hung_read_neither_blocks_the_loop_nor_undoes_a_config_set(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responds = threading.Event()
+    monkeypatch.setattr(tls, "reload", lambda config: responds.wait(60) and tls.load(config))
+    monkeypatch.setattr(secret_reload, "HUNG_S", 0)
+
+    async def scenario() -> None:
+        node.reloader.force()
+        with capture_logs() as logs:
+            polling = asyncio.create_task(node.reloader.poll())
+            while not logs:  # noqa: ASYNC110 - the log has no event
+                await asyncio.sleep(0.001)
+        assert logs[0]["reason"] == "the file system does not respond"
+        node.live.set({"tls-cluster": "optional"})
+        responds.set()
+        await polling
+
+    node.runner.run(scenario())
+    assert [contexts.peers.mode for contexts in node.used] == ["optional"]
