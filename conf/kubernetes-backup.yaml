@@ -24,13 +24,12 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false  # their variables would begin with RESPKV_, like the options
       securityContext:
-        fsGroup: 6379
-        fsGroupChangePolicy: OnRootMismatch
-        runAsGroup: 6379
         runAsNonRoot: true
         runAsUser: 6379
-        seccompProfile:
-          type: RuntimeDefault
+        runAsGroup: 6379
+        fsGroup: 6379
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
       containers:
         # No probes: the archiver retries by itself, and the nodes report the age of the backup.
         - name: archiver
@@ -59,4 +58,4 @@ spec:
               memory: 512Mi
             requests:
               cpu: 250m
-# Generated from the Helm chart in conf/chart; checksum 65136a12798a.
+# Generated from the Helm chart in conf/chart; checksum ab929d593e15.

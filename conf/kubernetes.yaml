@@ -87,13 +87,12 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false  # their variables would begin with RESPKV_, like the options
       securityContext:
-        fsGroup: 6379
-        fsGroupChangePolicy: OnRootMismatch
-        runAsGroup: 6379
         runAsNonRoot: true
         runAsUser: 6379
-        seccompProfile:
-          type: RuntimeDefault
+        runAsGroup: 6379
+        fsGroup: 6379
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -214,4 +213,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum f34b0968cbd6.
+# Generated from the Helm chart in conf/chart; checksum dda0d54bc8aa.

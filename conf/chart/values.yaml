@@ -57,7 +57,7 @@ sentinel:
   # password, unless `extraEnv` has RESPKV_SENTINEL_PASSWORD.
   enabled: false
 
-# Runs the archiver; see docs/backup.md. It shares the nodes' image, security context, nodeSelector and tolerations.
+# Runs the archiver; see docs/backup.md. It shares the nodes' image, user, nodeSelector, tolerations and priority.
 backup:
   enabled: false
   destination: ""  # s3://BUCKET/PREFIX, or a directory below /backup
@@ -70,8 +70,7 @@ backup:
     requests: {cpu: 250m}
     limits: {memory: 512Mi}
 
-# For the Prometheus Operator. The alerts tell clusters apart by namespace and job, so the job is respkv/NAME, or
-# respkv if that is NAME.
+# For the Prometheus Operator. It sets the labels for conf/alerts.yml: job=respkv, service=NAME and node=POD.
 serviceMonitor:
   enabled: false
   interval: 15s
@@ -91,10 +90,4 @@ tolerations: []
 priorityClassName: ""
 podLabels: {}
 podAnnotations: {}
-podSecurityContext:  # set the three ids to null if the platform assigns them
-  runAsNonRoot: true
-  runAsUser: 6379
-  runAsGroup: 6379
-  fsGroup: 6379
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+fixedUser: true  # runs as user and group 6379; set it to false if the platform assigns the ids, as OpenShift does

@@ -1,4 +1,7 @@
-"""Renders conf/chart without a cluster. `python -m tests.support.chart` regenerates the manifests in conf/ from it."""
+"""Renders conf/chart without a cluster.
+
+`python -m tests.support.chart` regenerates the manifests in conf/, and the chart's list of option names.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from respkv.config.tree import options
 from tests.support.cluster import ROOT, START_S
 from tests.support.deployment import BACKUP_MANIFEST, MANIFEST, TOOLS, load_yaml
 
 CHART = ROOT / "conf/chart"
+OPTION_NAMES = CHART / "options.txt"
 HELM = TOOLS / "helm"
 
 _NODES_HEADER = """\
@@ -58,6 +63,11 @@ def render(
     return {(each["kind"], each["metadata"]["name"]): each for each in load_yaml(text) if each}
 
 
+def option_names() -> str:
+    """Returns the text that OPTION_NAMES should have."""
+    return "".join(f"{name.replace('.', '-')}\n" for name in sorted(options()))
+
+
 def stamp(text: str) -> str:
     """Returns the line that follows `text` in a manifest. Its checksum reveals a stale or edited file without Helm."""
     files = [CHART / "Chart.yaml", CHART / "values.yaml", *sorted(CHART.glob("templates/[!.]*"))]
@@ -80,5 +90,6 @@ def _manifest(header: str, values: dict[str, Any], *flags: str) -> str:
 
 
 if __name__ == "__main__":
+    OPTION_NAMES.write_text(option_names())
     for path, content in manifests().items():
         path.write_text(content)

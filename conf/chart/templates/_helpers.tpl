@@ -52,7 +52,15 @@
 {{- define "respkv.podSettings" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false  # their variables would begin with RESPKV_, like the options
-securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+securityContext:
+  runAsNonRoot: true
+  {{- if .Values.fixedUser }}
+  runAsUser: 6379
+  runAsGroup: 6379
+  fsGroup: 6379
+  {{- end }}
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
 {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
 {{- with index $.Values $key }}
 {{ toYaml (dict $key .) }}

@@ -5,8 +5,8 @@
 {{- $set := lookup "apps/v1" "StatefulSet" $namespace $name -}}
 {{- $idMap := lookup "v1" "ConfigMap" $namespace (print $name "-node-ids") -}}
 {{- $ids := $idMap.data | default dict -}}
-{{- $stop := print "stop all nodes with `" $kubectl " delete statefulset " $name " --cascade=foreground`, which keeps "
-    "the volumes, and upgrade again." -}}
+{{- $stop := print "stop all nodes with `" $kubectl " delete statefulset,pod -l app.kubernetes.io/name=" $name
+    " --cascade=foreground`, which keeps the volumes, and upgrade again." -}}
 
 {{- /* The name. */ -}}
 {{- if and .Release.IsUpgrade (not $set) -}}
@@ -77,8 +77,9 @@
 
 {{- /* The Secrets' keys. A Secret that is missing may yet be created, by a parent chart or by cert-manager. */ -}}
 {{- $authName := include "respkv.authSecret" . -}}
-{{- $auth := (lookup "v1" "Secret" $namespace $authName).data | default dict -}}
-{{- if and $auth (not (and $auth.password (get $auth "cluster-secret"))) -}}
+{{- $authSecret := lookup "v1" "Secret" $namespace $authName -}}
+{{- $auth := $authSecret.data | default dict -}}
+{{- if and $authSecret (not (and $auth.password (get $auth "cluster-secret"))) -}}
   {{- fail (print "The Secret " $authName " needs the keys password and cluster-secret. Add the missing one.") -}}
 {{- end -}}
 {{- $tlsName := include "respkv.tlsSecret" . -}}
@@ -100,10 +101,16 @@
         (quote $class) ". Or run `" $kubectl " delete statefulset " $name " --cascade=orphan`, which keeps the pods, "
         "and upgrade again. That affects only new volumes, so also expand the claims data-" $name "-*.") -}}
   {{- end -}}
+{{- end -}}
 
-  {{- /* Credentials. A restarted node must still be able to talk to the others. */ -}}
+{{- /* Credentials. A restarted node must still reach the others, which may have outlived their StatefulSet. */ -}}
+{{- $running := ($set.spec).template -}}
+{{- range until (int $installed.nodes) -}}
+  {{- $running = or $running (lookup "v1" "Pod" $namespace (printf "%s-%d" $name .)) -}}
+{{- end -}}
+{{- if $running -}}
   {{- $mounted := dict -}}
-  {{- range $set.spec.template.spec.volumes }}{{ $_ := set $mounted .name (.secret).secretName }}{{ end -}}
+  {{- range $running.spec.volumes }}{{ $_ := set $mounted .name (.secret).secretName }}{{ end -}}
   {{- if ne (hasKey $mounted "tls") .Values.tls.enabled -}}
     {{- fail (print "tls.enabled cannot change while the cluster runs, because nodes with and without TLS cannot "
         "connect. Restore it, or " $stop) -}}
@@ -124,7 +131,8 @@
   {{- range $key := list "password" "cluster-secret" -}}
     {{- if ne (get $auth $key) (get $mountedAuth $key) -}}
       {{- fail (print "The Secret " $authName " lacks the " $key " of " $mounted.secret ", so restarted nodes could not "
-          "authenticate to the others. Copy it, upgrade, and then rotate it as docs/kubernetes.md describes.") -}}
+          "authenticate to the others. Copy it, and rotate it later as docs/kubernetes.md describes. Or set "
+          "auth.existingSecret=" $mounted.secret ".") -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}

@@ -57,3 +57,10 @@
     {{- end -}}
   {{- end -}}
 {{- end -}}
+
+{{- /* A node would only log a misspelled option. options.txt is generated together with the manifests. */ -}}
+{{- range $option, $_ := .Values.options -}}
+  {{- if not (has $option ($.Files.Get "options.txt" | trim | replace "\r" "" | splitList "\n")) -}}
+    {{- fail (print "There is no option " $option ". Use a name from docs/reference/options.md.") -}}
+  {{- end -}}
+{{- end -}}

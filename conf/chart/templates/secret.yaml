@@ -1,6 +1,5 @@
-{{- if not .Values.auth.existingSecret }}
-{{- $name := include "respkv.name" . }}
-{{- $installed := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict -}}
+{{- $name := include "respkv.name" . -}}
+{{- if not (or .Values.auth.existingSecret (lookup "v1" "Secret" .Release.Namespace $name)) -}}
 # `helm template` generates new secrets on every run. To apply its output, set auth.existingSecret.
 apiVersion: v1
 kind: Secret
@@ -8,9 +7,10 @@ metadata:
   name: {{ $name }}
   labels: {{ include "respkv.labels" . }}
   annotations:
-    helm.sh/resource-policy: keep  # the volumes are kept too, and may store the password
+    # Helm does not manage a hook's object later, so a rollback cannot undo a rotation, and an uninstall keeps it.
+    helm.sh/hook: pre-install,pre-upgrade
     argocd.argoproj.io/hook: Skip  # every sync would replace the secrets
 data:
-  password: {{ get $installed "password" | default (randAlphaNum 32 | b64enc) | quote }}
-  cluster-secret: {{ get $installed "cluster-secret" | default (randAlphaNum 64 | b64enc) | quote }}
+  password: {{ randAlphaNum 32 | b64enc | quote }}
+  cluster-secret: {{ randAlphaNum 64 | b64enc | quote }}
 {{- end }}

@@ -12,7 +12,8 @@ spec:
     - port: metrics  # only the headless Service has it, so each pod is scraped once, ready or not
       interval: {{ .Values.serviceMonitor.interval }}
       relabelings:
-        - {action: replace, targetLabel: job, replacement: {{ list "respkv" $name | uniq | join "/" }}}
+        - {action: replace, targetLabel: job, replacement: respkv}
+        - {action: replace, targetLabel: service, replacement: {{ $name }}}
         # A pod's address changes at every restart, which would start new series.
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
         - {action: replace, targetLabel: node, sourceLabels: [__meta_kubernetes_pod_name]}
