@@ -20,8 +20,8 @@ from typing import Any
 
 import hiredis
 
-from tests.sim.linearizable import History, Operation
-from tests.sim.model import Failure
+from tests.sim.checks.linearizable import History, Operation
+from tests.sim.checks.model import Failure
 from tests.support.cluster import REPLY_S, NodeProcess
 
 GENERATION_S = 2.0

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 import redis
 
-from tests.sim.corruption import value_of
+from tests.sim.faults.corruption import value_of
 from tests.support.alterations import flip_bit_in
 from tests.support.cluster import environment, running_cluster, wait_until
 

@@ -23,7 +23,7 @@ from tests.crash.runbook_steps import (
     followed_in,
 )
 from tests.released.version import Version
-from tests.sim.corruption import value_of
+from tests.sim.faults.corruption import value_of
 from tests.support.alterations import flip_bit_in
 from tests.support.cluster import START_S, wait_until
 from tests.support.machines import SECRET, Machine, require, run_isolated

@@ -7,7 +7,7 @@ import sys
 
 from respkv.admin.client import Address, Client, parse_info
 from respkv.admin.tls import TlsOptions
-from tests.sim.corruption import value_of
+from tests.sim.faults.corruption import value_of
 from tests.support.alterations import flip_bit_in
 from tests.support.certificates import Authority
 from tests.support.cluster import REPLY_S, ROOT, START_S, environment, wait_until

@@ -27,7 +27,7 @@ from tests.crash.clients import Client, Connection, Groups, KeyspaceChecker, con
 from tests.crash.inject import Injector
 from tests.crash.network import Mesh, Namespaces, Network
 from tests.crash.outdated_maps import OutdatedMaps
-from tests.sim.linearizable import History, check
+from tests.sim.checks.linearizable import History, check
 from tests.support.cluster import STOP_S, NodeProcess, TestCluster, wait_until
 
 HEAL_S = 90.0

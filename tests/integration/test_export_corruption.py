@@ -14,7 +14,7 @@ from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.snapshots import RemoteSnapshot
 from respkv.keyspace.rdb.values import CODECS
 from respkv.keyspace.values import HASH
-from tests.sim.corruption import value_of
+from tests.sim.faults.corruption import value_of
 from tests.support.running import respkv
 from tests.support.wire import HOST
 

@@ -21,7 +21,7 @@ from tests.released.version import (
     single,
     variant,
 )
-from tests.sim.corruption import value_of
+from tests.sim.faults.corruption import value_of
 from tests.support.archiving import ArchiverProcess, archiving, backup_field, wait_restorable, write
 from tests.support.cluster import NodeProcess, wait_until
 

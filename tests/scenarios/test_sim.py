@@ -9,8 +9,8 @@ import pytest
 import redis
 
 from respkv.raft.messages import APPEND
+from tests.sim.checks.invariants import Broken
 from tests.sim.cluster import Sim
-from tests.sim.invariants import Broken
 from tests.sim.mutations import MUTATIONS, seeded
 from tests.sim.storage import files_of, refusal, replace_directory, start_refused
 

@@ -82,7 +82,7 @@ def main(args: list[str]) -> int:
         case ["replay", seed, *nodes]:
             return replay(int(seed), "".join(nodes).replace(",", ""))
         case ["mutations", *names]:
-            return mutations.search(names)
+            return mutations.find_all(names)
         case ["planted", name]:
             count, result = mutations.find(name)
             print(f"{result}\nfound in {count} seeds" if result else f"NOT FOUND in {count} seeds")

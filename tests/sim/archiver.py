@@ -29,8 +29,8 @@ from respkv.keyspace import rdb
 from respkv.shard.protocol.backup import ArchiverReport, SnapshotInfo
 from respkv.shard.state.machine import Machine
 from tests.sim import disk
+from tests.sim.checks.invariants import UNIX_S
 from tests.sim.cluster import Sim
-from tests.sim.invariants import UNIX_S
 from tests.support.memory_destination import MemoryDestination
 
 State = dict[tuple[int, str], Any]

@@ -14,8 +14,8 @@ from tests.scenarios.faults.load import running
 from tests.sim.archiver import SimArchiver, State, entry_times, period_of, restore, set_clocks, unbounded
 from tests.sim.backup_readers import Readers
 from tests.sim.backup_workload import CHUNK_BYTES, History, Writer
+from tests.sim.checks.invariants import UNIX_S
 from tests.sim.cluster import Sim
-from tests.sim.invariants import UNIX_S
 from tests.support.memory_destination import MemoryDestination
 
 STEPS = 150

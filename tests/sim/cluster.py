@@ -1,7 +1,7 @@
 """The simulated cluster that scenarios drive: real nodes on a simulated clock, network and disk.
 
 A scenario is a plain function. Simulated time passes only while it calls `run` or `run_until`, or waits for a reply, so
-it needs no sleeps and runs with the shipped timeouts. The invariants of `tests.sim.invariants` are checked throughout.
+it needs no sleeps and runs with the shipped timeouts. The invariants of `checks.invariants` are checked throughout.
 
     with Sim(nodes=3, shards=2) as sim:
         sim.call("b", "SET key value")
@@ -38,16 +38,17 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.raft.messages import PREVOTE
 from respkv.shard.handle import ShardHandle
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
-from tests.sim import disk, final_checks, seams
-from tests.sim.changes import Operator
-from tests.sim.clients import Client, idle_client
-from tests.sim.invariants import Broken
-from tests.sim.linearizable import FOREVER, Operation
+from tests.sim import disk, seams
+from tests.sim.checks import final_checks
+from tests.sim.checks.invariants import Broken
+from tests.sim.checks.linearizable import FOREVER, Operation
 from tests.sim.network import Hold
 from tests.sim.node import SimNode
 from tests.sim.parameters import for_scenario
 from tests.sim.replica import SimReplica
 from tests.sim.sockets import RedisConnection, SimWire, Socket
+from tests.sim.workloads.changes import Operator
+from tests.sim.workloads.clients import Client, idle_client
 from tests.sim.world import World
 from tests.support.engines import ENGINE
 
@@ -295,7 +296,7 @@ class Sim:
     def invoke(self, name: str, *commands: str) -> Operation:
         """Sends a pipeline from a new client, and returns its last operation. No time passes.
 
-        The commands are those of `tests.sim.model`, such as `TRANSACTION - | INCR x | INCR y`. `-` stands for an empty
+        The commands are those of `checks.model`, such as `TRANSACTION - | INCR x | INCR y`. `-` stands for an empty
         argument. A key's first letter indicates its type (`model.read_of`), and only recorded commands may write it.
         """
         client = idle_client(self.world)

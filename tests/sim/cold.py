@@ -8,7 +8,7 @@
     assert waiting.reply() == b"value"
     assert cold.counts(sim, "a").requests == 1
 
-A scenario fails if an event loop reads evicted data from a place that `tests.sim.blocking_reads` does not list.
+A scenario fails if an event loop reads evicted data from a place that `tests.sim.checks.blocking_reads` does not list.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ class SimDisk(PowerLossDisk):
         has_failed: a call has failed since this process started.
         is_corrupt: stored data has been corrupted.
         reported_free_bytes: the free space. Writes do not lower it, and fail only when a fault is injected.
-        capacity: if set, it decides the free space instead (`tests.sim.capacity`).
+        capacity: if set, it decides the free space instead (`tests.sim.faults.capacity`).
         reads: the node's `DiskReads`, once any data has been evicted (`tests.sim.cold`).
         unnamed: the descriptors of the files without a name, which are those of log spools.
         can_probe: whether the file system supports `read_cached`.

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from respkv.storage.fetching import CACHED_S_MAX
 from respkv.system.fetch_pool import HUNG_AFTER_S, FetchPool
-from tests.sim import blocking_reads
 from tests.sim.caches import KernelCache, inode_of
+from tests.sim.checks import blocking_reads
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -34,7 +34,7 @@ class DiskReads:
 
     Attributes:
         latency_s: returns the duration of a thread's next read.
-        places: where the event loop may block (`tests.sim.blocking_reads`).
+        places: where the event loop may block (`tests.sim.checks.blocking_reads`).
         after_fetch: called when a fetch has read its data, before the event loop learns of that.
     """
 

@@ -33,9 +33,9 @@ from respkv.server.server import Server
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged, Failed
 from respkv.system.clock import Clock
+from tests.sim.checks.invariants import Broken
 from tests.sim.disk import Image, Injected, ProcessDied, SimDisk
 from tests.sim.fetching import DiskReads, SimFetchPool
-from tests.sim.invariants import Broken
 from tests.sim.loop import Loop, SimSyncer, Worker
 from tests.sim.peers import PING_S, SimPeers
 from tests.sim.replica import SimReplica

@@ -37,28 +37,28 @@ FAULTS = {
     "short terms": 0.3,
 }
 
-# Operator mistakes (`tests.sim.operator_mistakes`), in the seeds that have them.
+# Operator mistakes (`tests.sim.faults.operator_mistakes`), in the seeds that have them.
 MISTAKES = {"backup": 3.0, "stale restore": 4.0, "swap directories": 1.0, "copy directory": 2.0, "run alone": 2.0}
 
-# The operator's requests (`tests.sim.changes`) and their relative weights.
+# The operator's requests (`tests.sim.workloads.changes`) and their relative weights.
 REQUESTS = {"join": 1.0, "replace": 3.0, "remove": 1.5, "replicas": 4.0, "move": 3.0, "address": 0.3, "cancel": 0.4}
 
 # The requests that move slots, and those that disturb them, in the seeds with migrations.
 SHARD_REQUESTS = {"add shard": 5.0, "remove shard": 4.0, "rebalance": 2.0, "cancel": 1.2}
 
-# Faults that destroy one node's data (`tests.sim.data_loss`), in the seeds that change members.
+# Faults that destroy one node's data (`tests.sim.faults.data_loss`), in the seeds that change members.
 DATA_LOSS = {"disk loss": 6.0, "machine loss": 2.0}
 
-# Faults that make a node short of disk space (`tests.sim.degraded`), as shares of the weight of all other faults.
+# Faults that make a node short of disk space (`faults.degraded`), as shares of the weight of all other faults.
 DEGRADATION = {"low disk": 0.15, "disk freed": 0.1}
 
-# Faults that fill a disk (`tests.sim.full_disk`), likewise as shares.
+# Faults that fill a disk (`tests.sim.faults.full_disk`), likewise as shares.
 FULL_DISKS = {"full disk": 0.2, "disk emptied": 0.2}
 
-# Faults that corrupt the files of all nodes (`tests.sim.corrupt_replicas`), likewise as shares.
+# Faults that corrupt the files of all nodes (`tests.sim.faults.corrupt_replicas`), likewise as shares.
 CORRUPTION = {"corrupt data": 0.5, "corrupt journals": 0.2, "repair step": 0.2}
 
-# Faults that leave a record fewer intact copies than a majority (`tests.sim.lost_copies`), likewise as shares.
+# Faults that leave a record fewer intact copies than a majority (`tests.sim.faults.lost_copies`), likewise as shares.
 LOST_COPIES = {"corrupt copies": 0.3, "corrupt headers": 0.01}
 
 # Added to these weights in the seeds with costly commands, which need a cluster that serves for most of the time.
@@ -82,7 +82,7 @@ SLOW_LINKS_FROM = 1_000_000_000  # the first of those seeds with large responses
 ORDER_FROM = 1_100_000_000  # the first seed that checks a connection's order
 OVERLOAD_FROM = 1_200_000_000  # the first seed in which commands take time
 
-# The client tasks of those seeds (`tests.sim.connection_order`).
+# The client tasks of those seeds (`tests.sim.workloads.connection_order`).
 MESSAGE_TASKS = ("writer", "writer", "subscriber", "subscriber", "poller")
 CACHE_TASKS = ("caching writer", "caching reader")
 QUEUE_TASKS = ("worker", "worker")
@@ -166,7 +166,7 @@ class Parameters:
     fills_disks: bool = False  # disks fill up; after the other faults, one stays full until leadership has settled
     corrupts: bool = False  # the files of all nodes are corrupted, but each record stays intact on a majority
     loses_copies: bool = False  # with `corrupts`: some records do not
-    has_cold_reads: bool = False  # see `tests.sim.cold_faults`
+    has_cold_reads: bool = False  # see `tests.sim.faults.cold_faults`
     slow_response_bytes: int = Tunables().slow_response_bytes
     cost_s: float = 0.0  # the maximum duration of a costly command (`tests.sim.costs`)
     costly_share: float = 0.0  # of the commands of all workloads
@@ -178,7 +178,7 @@ class Parameters:
     request_s: float = 1.0  # the maximum time between two requests
     requests_max: float = math.inf  # the operator stops when this many requests have been accepted
     replica_counts: tuple[int, ...] = (1, 3, 5, 3)  # the cycle that `shard replicas` requests follow
-    aimed: float = 0.0  # the probability of a fault right after each step of a change (`tests.sim.aimed_faults`)
+    aimed: float = 0.0  # the probability of a fault right after each step of a change (`tests.sim.faults.aimed_faults`)
     first_faults: tuple[str, ...] = ()  # injected before the random ones, and before the first request
     is_scenario: bool = False  # a `Sim` drives it
     options: dict[str, Any] = field(default_factory=dict)  # further fields of every node's `Config`
@@ -403,7 +403,7 @@ def crosses_shards(seed: int) -> bool:
 
 
 def _with_cross_shard_workload(parameters: Parameters, seed: int) -> Parameters:
-    """Replaces the workload with `tests.sim.cross_shard_workload`, and adds faults aimed at the steps of a round."""
+    """Replaces the workload with `workloads.cross_shard_workload`, and adds faults aimed at the steps of a round."""
     if not crosses_shards(seed):
         return parameters
     rng = random.Random(f"cross-shard {seed}")

@@ -9,7 +9,7 @@ from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.node.core import NodeCore
 from respkv.peers.link import Counts
 from respkv.peers.messages import CONTROL_KINDS, PING, Greeting, Ping, parse_ping
-from tests.sim.invariants import Broken
+from tests.sim.checks.invariants import Broken
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode

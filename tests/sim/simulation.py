@@ -1,4 +1,4 @@
-"""Runs one seed: injects faults beside random clients, and then runs `tests.sim.final_checks`."""
+"""Runs one seed: injects faults beside random clients, and then runs `tests.sim.checks.final_checks`."""
 
 from __future__ import annotations
 
@@ -8,18 +8,19 @@ from dataclasses import dataclass
 from typing import Any
 
 from respkv.cluster.map import NEWEST_VERSION
-from tests.sim import costs, disk, final_checks, seams
-from tests.sim.aimed_faults import AimedFaults
-from tests.sim.changes import Operator
-from tests.sim.clients import Client
-from tests.sim.cold_faults import CALM_S, ColdFaults
-from tests.sim.connection_order import OrderWorkload
-from tests.sim.corrupt_blocks import FILLERS
-from tests.sim.faults import inject_fault
-from tests.sim.invariants import Broken
-from tests.sim.legacy_journals import write_legacy_journals
+from tests.sim import costs, disk, seams
+from tests.sim.checks import final_checks
+from tests.sim.checks.invariants import Broken
+from tests.sim.faults.aimed_faults import AimedFaults
+from tests.sim.faults.cold_faults import CALM_S, ColdFaults
+from tests.sim.faults.corrupt_blocks import FILLERS
+from tests.sim.faults.legacy_journals import write_legacy_journals
+from tests.sim.faults.random_faults import inject_fault
+from tests.sim.faults.spools import SpoolFaults
 from tests.sim.parameters import choose
-from tests.sim.spools import SpoolFaults
+from tests.sim.workloads.changes import Operator
+from tests.sim.workloads.clients import Client
+from tests.sim.workloads.connection_order import OrderWorkload
 from tests.sim.world import World
 
 

@@ -18,8 +18,8 @@ from respkv.admin.transfer.pipeline import Pipeline
 from respkv.keyspace import rdb
 from respkv.system.clock import Clock
 from tests.sim.archiver import SimArchiver, State, period_of, restore
+from tests.sim.checks.invariants import UNIX_S
 from tests.sim.cluster import Sim
-from tests.sim.invariants import UNIX_S
 from tests.support.memory_destination import MemoryDestination
 
 Step = Sequence[str] | Callable[[Sim], object]

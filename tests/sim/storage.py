@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from tests.sim.checks.invariants import InvariantChecker
+from tests.sim.checks.slot_ownership import SlotOwnership
 from tests.sim.cluster import Sim
 from tests.sim.disk import Image
-from tests.sim.invariants import InvariantChecker
-from tests.sim.slot_ownership import SlotOwnership
 
 SMALL_FILES = {"journal_keep_bytes": 0, "journal_segment_bytes": 1 << 16, "segment_bytes": 1 << 16}
 """Options with which a few writes seal data files and trim the log."""

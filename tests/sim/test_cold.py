@@ -3,8 +3,8 @@
 import pytest
 
 from tests.sim import cold
+from tests.sim.checks.invariants import Broken
 from tests.sim.cluster import Sim
-from tests.sim.invariants import Broken
 
 
 @pytest.fixture(params=["bitcask", "bitcask without probes", "rocksdb"])

@@ -21,25 +21,25 @@ from typing import TYPE_CHECKING, Any
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
-from tests.sim.aimed_faults import MIGRATION_STEPS, RECOVERY_STEPS, ROUND_STEPS
-from tests.sim.corrupt_blocks import BlockCorruption, LostBlocks
-from tests.sim.corrupt_replicas import Corruption
+from tests.sim.checks.invariants import UNIX_S, Broken, InvariantChecker
+from tests.sim.checks.linearizable import History, Operation
+from tests.sim.checks.slot_ownership import SlotOwnership
+from tests.sim.checks.watch_check import WatchedExec
 from tests.sim.disk import ProcessDied
 from tests.sim.event_log import EventLog
-from tests.sim.invariants import UNIX_S, Broken, InvariantChecker
-from tests.sim.linearizable import History, Operation
-from tests.sim.lost_copies import LostCopies
+from tests.sim.faults.aimed_faults import MIGRATION_STEPS, RECOVERY_STEPS, ROUND_STEPS
+from tests.sim.faults.corrupt_blocks import BlockCorruption, LostBlocks
+from tests.sim.faults.corrupt_replicas import Corruption
+from tests.sim.faults.lost_copies import LostCopies
 from tests.sim.network import Network
 from tests.sim.node import SimNode, address_of
 from tests.sim.parameters import Parameters, small_tunables
 from tests.sim.replica import SimReplica
-from tests.sim.slot_ownership import SlotOwnership
-from tests.sim.watch_check import WatchedExec
-from tests.sim.workload import Workload
+from tests.sim.workloads.workload import Workload
 
 if TYPE_CHECKING:
-    from tests.sim.clients import Client
-    from tests.sim.connection_order import OrderWorkload
+    from tests.sim.workloads.clients import Client
+    from tests.sim.workloads.connection_order import OrderWorkload
 
 INSTANT_STEPS_MAX = 1_000_000
 _EARLIER = 1 << 60

@@ -8,7 +8,7 @@ from respkv.keyspace.system import PAGES_BUCKET
 from respkv.tunables import Tunables
 from tests.sim import cold
 from tests.sim.cluster import Sim
-from tests.sim.corruption import corrupt, settle, wait_intact
+from tests.sim.faults.corruption import corrupt, settle, wait_intact
 from tests.sim.storage import SMALL_FILES
 from tests.support.replies import error
 

@@ -22,7 +22,7 @@ from respkv.storage.engine import LogPosition
 from respkv.storage.unreadable import mark
 from tests.sim.archiver import SimArchiver, period_of
 from tests.sim.cluster import Sim
-from tests.sim.corruption import corrupt_value, files_with, store, value_of, wait_intact
+from tests.sim.faults.corruption import corrupt_value, files_with, store, value_of, wait_intact
 from tests.sim.storage import SMALL_FILES
 from tests.support.replies import error
 

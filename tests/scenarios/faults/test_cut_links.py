@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.tunables import DEFAULT_TUNABLES
+from tests.sim.checks.settling import check_leadership_settles
 from tests.sim.cluster import Sim
-from tests.sim.degraded import degrade, free_disk
+from tests.sim.faults.degraded import degrade, free_disk
 from tests.sim.mutations import finds
-from tests.sim.settling import check_leadership_settles
 
 BACKOFF_S = DEFAULT_TUNABLES.placement_backoff_s
 

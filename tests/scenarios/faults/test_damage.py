@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.sim import damaged_directories as trial
+from tests.sim.faults import damaged_directories as trial
 from tests.support.damage import Damage
 
 ENGINES = ("bitcask", "rocksdb")

@@ -10,7 +10,7 @@ from respkv.server.limits.degradation import CONFIRM_S, RECOVERY_S
 from respkv.shard.pipeline.admission import Restriction
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
-from tests.sim.degraded import degrade, free_disk
+from tests.sim.faults.degraded import degrade, free_disk
 from tests.sim.mutations import finds
 
 HANDOVER_S = CONFIRM_S + 0.5

@@ -16,9 +16,9 @@ from respkv.shard.protocol.messages import FORWARDED
 from respkv.shard.replica.space import PROBE_EVERY_S
 from respkv.tunables import Tunables
 from tests.scenarios.faults.load import wait_for_progress, writing
-from tests.sim.capacity import QUOTA_EXCEEDED, Capacity, refuse_opening, remove_limit
 from tests.sim.cluster import Sim
-from tests.sim.degraded import degrade, free_disk
+from tests.sim.faults.capacity import QUOTA_EXCEEDED, Capacity, refuse_opening, remove_limit
+from tests.sim.faults.degraded import degrade, free_disk
 from tests.sim.mutations import finds
 from tests.sim.storage import SMALL_FILES, trim_logs
 from tests.support.write_log import assert_no_errors, on_other_nodes

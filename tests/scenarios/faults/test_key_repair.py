@@ -13,7 +13,16 @@ from respkv.peers.capabilities import Capabilities
 from respkv.raft.messages import ACK, APPEND, SNAPSHOT_BEGIN
 from respkv.storage.unreadable import is_readable
 from tests.sim.cluster import Sim
-from tests.sim.corruption import corrupt, corrupt_value, files_with, settle, shard_field, store, value_of, wait_intact
+from tests.sim.faults.corruption import (
+    corrupt,
+    corrupt_value,
+    files_with,
+    settle,
+    shard_field,
+    store,
+    value_of,
+    wait_intact,
+)
 from tests.sim.mutations import finds
 from tests.sim.storage import SMALL_FILES
 from tests.support.replies import error

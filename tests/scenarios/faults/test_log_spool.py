@@ -12,11 +12,11 @@ from respkv.control.log_holds import Holds
 from respkv.raft.follower import UNAPPLIED_WINDOWS_MAX
 from respkv.raft.messages import APPEND, SNAPSHOT_CHUNK
 from respkv.tunables import Tunables
-from tests.sim import spools
-from tests.sim.capacity import Capacity
 from tests.sim.cluster import Sim
-from tests.sim.corruption import VALUE_BYTES, break_metadata, shard_field, value_of, wait_intact
-from tests.sim.degraded import degrade, free_disk
+from tests.sim.faults import spools
+from tests.sim.faults.capacity import Capacity
+from tests.sim.faults.corruption import VALUE_BYTES, break_metadata, shard_field, value_of, wait_intact
+from tests.sim.faults.degraded import degrade, free_disk
 from tests.sim.mutations import finds
 
 KIB = 1 << 10

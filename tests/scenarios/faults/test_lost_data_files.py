@@ -8,9 +8,9 @@ import pytest
 
 from respkv.raft.messages import SNAPSHOT_BEGIN
 from respkv.shard.replica.quarantine import quarantines_of
-from tests.sim.capacity import Capacity, refuse_opening, remove_limit
 from tests.sim.cluster import Sim
-from tests.sim.corruption import break_metadata, corrupt_value, has_intact_copy, store, value_of, wait_intact
+from tests.sim.faults.capacity import Capacity, refuse_opening, remove_limit
+from tests.sim.faults.corruption import break_metadata, corrupt_value, has_intact_copy, store, value_of, wait_intact
 from tests.sim.mutations import finds
 from tests.sim.storage import SMALL_FILES, trim_logs
 

@@ -11,7 +11,7 @@ import pytest
 from respkv.keyspace.rdb import dump_libraries
 from respkv.keyspace.system import alias_key, index_key, library_key, script_key
 from tests.sim.cluster import Sim
-from tests.sim.corruption import corrupt, settle, wait_intact
+from tests.sim.faults.corruption import corrupt, settle, wait_intact
 from tests.sim.storage import SMALL_FILES
 from tests.support.replies import error
 

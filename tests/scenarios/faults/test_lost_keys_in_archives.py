@@ -22,7 +22,7 @@ from respkv.shard.state.machine import Machine
 from respkv.storage.unreadable import mark
 from tests.sim.archiver import SimArchiver, period_of, restore
 from tests.sim.cluster import Sim
-from tests.sim.corruption import shard_field, value_of
+from tests.sim.faults.corruption import shard_field, value_of
 from tests.sim.storage import trim_logs
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ from respkv.raft.messages import TIMEOUT_NOW
 from respkv.tunables import Tunables
 from tests.scenarios.faults.load import Client, Round, clients_on, running
 from tests.sim.cluster import Sim
-from tests.sim.degraded import degrade
+from tests.sim.faults.degraded import degrade
 from tests.sim.mutations import finds
 
 SENSITIVE = Tunables(placement_busy_per_s=1, placement_lasting_s=2)  # keeps the load cheap

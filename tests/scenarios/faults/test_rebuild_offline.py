@@ -13,7 +13,7 @@ from respkv.storage import directory
 from respkv.storage.engine import hash_of
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
-from tests.sim.corruption import (
+from tests.sim.faults.corruption import (
     break_metadata,
     corrupt,
     files_with,

@@ -11,9 +11,9 @@ import pytest
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INTRODUCE, Introduce
 from respkv.tunables import Tunables
-from tests.sim.capacity import Capacity, refuse_opening, remove_limit
 from tests.sim.cluster import Sim
-from tests.sim.corruption import (
+from tests.sim.faults.capacity import Capacity, refuse_opening, remove_limit
+from tests.sim.faults.corruption import (
     corrupt_value,
     corrupt_value_and_checksum,
     has_intact_copy,
@@ -21,7 +21,7 @@ from tests.sim.corruption import (
     value_of,
     wait_intact,
 )
-from tests.sim.degraded import degrade
+from tests.sim.faults.degraded import degrade
 from tests.sim.mutations import finds
 from tests.sim.storage import SMALL_FILES, edited, replace_directory, trim_logs
 from tests.support.replies import error

@@ -15,7 +15,7 @@ from respkv.shard.replica.replacement import RETRY_S
 from respkv.shard.replica.store import remains_of
 from respkv.storage import Damaged
 from tests.sim.cluster import Sim
-from tests.sim.corruption import (
+from tests.sim.faults.corruption import (
     corrupt,
     corrupt_value,
     has_intact_copy,

@@ -6,8 +6,8 @@ from itertools import chain
 
 import pytest
 
-from tests.sim.corrupt_replicas import verify_data
-from tests.sim.corruption import deterministic_cluster, files_with, settle, store, value_of, wait_intact
+from tests.sim.faults.corrupt_replicas import verify_data
+from tests.sim.faults.corruption import deterministic_cluster, files_with, settle, store, value_of, wait_intact
 from tests.sim.mutations import finds
 from tests.sim.storage import SMALL_FILES
 from tests.support.damage import UNREADABLE_MARK, Damage, read_errors

@@ -10,7 +10,7 @@ from respkv.cluster.map import NEWEST_VERSION
 from respkv.raft.messages import APPEND
 from respkv.raft.rejoin import is_voting
 from tests.sim.cluster import Sim
-from tests.sim.data_loss import wipe
+from tests.sim.faults.data_loss import wipe
 from tests.sim.members import SHARD, WAIT_S, change_to, cluster, cut_off, drop, group, has_replica, write
 from tests.sim.mutations import finds
 from tests.sim.node import address_of

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from respkv.raft.messages import APPEND
-from tests.sim.data_loss import wipe
+from tests.sim.faults.data_loss import wipe
 from tests.sim.members import WAIT_S, change_to, cluster, drop, has_replica, set_target, wait_for_voters, write
 from tests.sim.mutations import finds
 

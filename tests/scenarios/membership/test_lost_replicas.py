@@ -6,7 +6,7 @@ import pytest
 
 from respkv.raft.messages import APPEND, DISMISSAL, INVITATION, PREVOTE, VOTED
 from tests.sim.cluster import Sim
-from tests.sim.data_loss import wipe
+from tests.sim.faults.data_loss import wipe
 from tests.sim.members import (
     SHARD,
     WAIT_S,

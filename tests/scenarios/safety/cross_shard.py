@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 
 from tests.sim.cluster import Sim
-from tests.sim.cross_shard_workload import key_on
+from tests.sim.workloads.cross_shard_workload import key_on
 
 STEP_S = 0.05  # enough for a round that nothing delays
 X0, X1, X2 = (key_on(shard, 3, b"x:").decode() for shard in range(3))

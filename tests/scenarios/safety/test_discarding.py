@@ -7,9 +7,9 @@ import pytest
 from respkv.control.verification.messages import CHECKSUM_REQUEST, CHECKSUM_RESPONSE, START
 from respkv.shard.replica.discard import Need
 from respkv.shard.replica.quarantine import quarantines_of
-from tests.sim.capacity import Capacity, refuse_opening
 from tests.sim.cluster import Sim
-from tests.sim.corruption import break_metadata, corrupt_value, has_intact_copy, store, wait_intact
+from tests.sim.faults.capacity import Capacity, refuse_opening
+from tests.sim.faults.corruption import break_metadata, corrupt_value, has_intact_copy, store, wait_intact
 from tests.sim.mutations import finds
 from tests.sim.storage import SMALL_FILES, edited
 from tests.support.alterations import alter, replacing

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.sim.cluster import Sim
+from tests.sim.faults.operator_mistakes import misplace
 from tests.sim.mutations import finds
-from tests.sim.operator_mistakes import misplace
 from tests.sim.storage import trim_logs
 
 SHORT_LOG = {"journal_keep_bytes": 0, "journal_segment_bytes": 4096}

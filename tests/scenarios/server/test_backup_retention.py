@@ -12,7 +12,7 @@ from respkv.shard.replica.maintenance import ARCHIVE_TIMES_MAX
 from respkv.tunables import Tunables
 from tests.scenarios.server.archiver import page, report
 from tests.sim.cluster import Sim
-from tests.sim.degraded import degrade
+from tests.sim.faults.degraded import degrade
 
 KEEP_BYTES = 100_000
 OPTIONS = {"journal_keep_bytes": KEEP_BYTES, "journal_segment_bytes": 1 << 16}

@@ -16,7 +16,7 @@ from respkv.server.metrics.stats import ERROR_CODES_MAX
 from respkv.shard.state.scripts import UNSTORED_BYTES_MAX
 from tests.scenarios.server.archiver import report
 from tests.sim.cluster import Sim
-from tests.sim.damaged_directories import stop
+from tests.sim.faults.damaged_directories import stop
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 from respkv.raft.messages import ACK
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.limits.degradation import CONFIRM_S
-from tests.sim.capacity import Capacity, remove_limit
 from tests.sim.cluster import Sim
-from tests.sim.degraded import degrade, free_disk
+from tests.sim.faults.capacity import Capacity, remove_limit
+from tests.sim.faults.degraded import degrade, free_disk
 from tests.sim.sockets import LATENCY_S
 
 SCRIPT = "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])"

@@ -23,8 +23,8 @@ from tests.scenarios.server.pushes import (
     subscribe,
     tracking,
 )
-from tests.sim.capacity import Capacity, remove_limit
 from tests.sim.cluster import Sim
+from tests.sim.faults.capacity import Capacity, remove_limit
 from tests.sim.mutations import finds
 
 NEEDS_SPACE = {"journal_segment_bytes": 64 << 10, "value": Random(0).randbytes(80 << 10)}  # a value exceeds a segment

@@ -13,7 +13,7 @@ from respkv.server.limits.disk_space import restriction_for
 from respkv.shard.protocol.messages import FORWARD
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
-from tests.sim.degraded import degrade
+from tests.sim.faults.degraded import degrade
 
 SCRIPT = "return redis.call('EXISTS', KEYS[1])"
 SHA = sha1(SCRIPT.encode()).hexdigest()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from respkv.cluster.map import FIRST_VERSION
 from respkv.shard.protocol.entry import columns_of, decode_entry, is_entry
-from tests.sim.leftovers import leftovers
+from tests.sim.checks.leftovers import leftovers
 from tests.sim.sockets import REPLY_S
 
 # -- commands

@@ -13,9 +13,9 @@ from respkv import errors
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.peers.messages import Greeting
 from respkv.shard.protocol.messages import FORWARDED, READ_DONE, SHAPES
+from tests.sim.checks.leftovers import leftovers
 from tests.sim.cluster import Sim
 from tests.sim.costs import charge
-from tests.sim.leftovers import leftovers
 from tests.sim.mutations import finds
 from tests.sim.sockets import SimWire
 

@@ -12,7 +12,7 @@ from respkv.shard.pipeline.unlogged import KEPT_PER_NODE_MAX
 from respkv.shard.protocol.messages import FORWARDED
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
-from tests.sim.degraded import degrade
+from tests.sim.faults.degraded import degrade
 from tests.sim.mutations import MUTATIONS, finds
 from tests.support.replies import error
 

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.sim import model
-from tests.sim.linearizable import FOREVER, History, Operation, check
-from tests.sim.model import Failure
+from tests.sim.checks import model
+from tests.sim.checks.linearizable import FOREVER, History, Operation, check
+from tests.sim.checks.model import Failure
 
 
 def op(text: str, invoked: float, completed: float = FOREVER, reply: Any = None, session: Any = None) -> Operation:

@@ -33,7 +33,7 @@ from respkv.raft.timing import Timing
 from respkv.raft.validation import check
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
-from tests.sim.invariants import Broken
+from tests.sim.checks.invariants import Broken
 from tests.sim.replica import SortedNodes
 from tests.support.fault_disk import PowerLossDisk
 from tests.unit.raft.journals import PAGE_BYTES

@@ -7,8 +7,8 @@ import pytest
 from respkv.control.membership.reports import MARK_REQUEST, REPORT
 from respkv.control.migration.messages import GATE_DRAINED, OpenGate
 from respkv.raft.messages import PREVOTE
+from tests.sim.checks.linearizable import FOREVER
 from tests.sim.cluster import Sim
-from tests.sim.linearizable import FOREVER
 from tests.sim.mutations import finds
 from tests.sim.network import raft
 from tests.sim.slot_moves import (

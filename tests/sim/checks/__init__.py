@@ -1,0 +1,1 @@
+"""The invariants, and the checks of the history and the final state."""

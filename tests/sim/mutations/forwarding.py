@@ -1,0 +1,35 @@
+"""Planted bugs in the outcome queries of nodes without a replica (`respkv.shard.pipeline.outcome_server`)."""
+
+from __future__ import annotations
+
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline import outcome_server
+from respkv.shard.pipeline.outcome_client import OutcomeClient
+from respkv.shard.pipeline.outcome_server import OutcomeServer
+from respkv.shard.protocol.messages import NOT_APPLIED
+from tests.sim.mutations.planting import Replace, mutation
+
+
+@mutation("a node without a replica never asks for a lost outcome")
+def outcomes_never_queried(replace: Replace) -> None:
+    replace(OutcomeClient, "can_query", lambda _self, _peer: False)
+
+
+@mutation("an outcome query is answered without searching the log")
+def outcome_log_not_searched(replace: Replace) -> None:
+    replace(outcome_server, "_origins_at", lambda _log, _index: [])
+
+
+@mutation("a leader reports a batch in its queue as not applied")
+def unanswered_batch_reported_lost(replace: Replace) -> None:
+    replace(ShardHandle, "_unanswered_batches", lambda _self: [])
+
+
+@mutation("a leader accepts a batch that it has reported as not applied")
+def request_not_fenced(replace: Replace) -> None:
+    replace(OutcomeServer, "is_fenced", lambda *_: False)
+
+
+@mutation("a query for a blocked client ignores the log")
+def waiter_search_ignores_log(replace: Replace) -> None:
+    replace(outcome_server, "_client_outcome", lambda number, *_: (number, NOT_APPLIED, b""))

@@ -1,0 +1,50 @@
+"""Planted bugs in the rules for batches that change nothing (`respkv.shard.pipeline.unlogged`)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from respkv.shard.pipeline.execution import Execution
+from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, InFlightBatches
+from respkv.shard.pipeline.unlogged import UnloggedReplies
+from respkv.shard.state import machine
+from tests.sim.mutations.planting import Replace, mutation, wrap
+
+
+@mutation("a batch that changes nothing is answered without a lease or a confirmation")
+def unlogged_without_confirmation(replace: Replace) -> None:
+    replace(Execution, "confirm_leadership", lambda *_: None)
+
+
+@mutation("a batch that has seen a key expire gets no entry")
+def expiry_not_logged(replace: Replace) -> None:
+    replace(machine, "may_have_expired_since_entry", lambda *_: False)
+
+
+@mutation("the next entry lacks the replies of unlogged batches")
+def unlogged_replies_forgotten(replace: Replace) -> None:
+    replace(UnloggedReplies, "add", lambda *_: None)
+
+
+@mutation("the leader assumes that all but a node's last four unlogged batches have timed out")
+def unlogged_replies_assumed_late(replace: Replace) -> None:
+    @wrap(replace, UnloggedReplies, "add")
+    def add(original: Any, self: UnloggedReplies, origins: list) -> None:
+        original(self, origins)
+        for kept in self._by_node.values():
+            del kept[: -IN_FLIGHT_MAX - 1]
+
+
+@mutation("a node's report makes the leader drop the replies to its batches in flight too")
+def report_drops_all_replies(replace: Replace) -> None:
+    replace(UnloggedReplies, "forget_before", lambda self, node, _request: self._by_node.pop(node, None))
+
+
+@mutation("a batch is retried after a later one, if that was applied while the link was up")
+def retried_after_later_batch(replace: Replace) -> None:
+    @wrap(replace, InFlightBatches, "_overtake_earlier")
+    def overtake_earlier(original: Any, self: InFlightBatches, forward: Any) -> None:
+        linked = [each for each in self.forwards.values() if each.expects_response and not each.is_overtaken]
+        original(self, forward)
+        for each in linked:
+            each.is_overtaken = False

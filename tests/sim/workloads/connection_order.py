@@ -1,0 +1,79 @@
+"""The client tasks of the seeds that check a connection's order, and their final checks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from tests.sim.checks.invariants import Broken
+from tests.sim.checks.linearizable import Operation
+from tests.sim.sockets import SimWire, Socket
+from tests.sim.workloads.client_caches import CachedKeys, CachingReader, CachingWriter
+from tests.sim.workloads.client_tasks import Command, outcome_of, words
+from tests.sim.workloads.job_queues import JobQueue, Worker
+from tests.sim.workloads.message_order import Poller, Read, Session, Subscriber, Writer
+from tests.sim.workloads.slow_senders import SlowRequests, SlowSender
+
+if TYPE_CHECKING:
+    from tests.sim.world import World
+
+ATTEMPTS = 5
+
+
+class OrderWorkload:
+    """Starts the client tasks that `Parameters.tasks` names."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._sessions: list[Session] = []
+        self._queues: list[JobQueue] = []
+        self._slow = SlowRequests()
+        self._slow.watch_drops(world)
+        cached = CachedKeys()
+        kinds = {
+            "writer": (Writer, self._sessions),
+            "subscriber": (Subscriber, self._sessions),
+            "poller": (Poller, self._sessions),
+            "caching writer": (CachingWriter, cached),
+            "caching reader": (CachingReader, cached),
+            "worker": (Worker, self._queues),
+            "slow sender": (SlowSender, self._slow),
+        }
+        self._tasks = [
+            kinds[kind][0](world, f"{kind} {number}", kinds[kind][1])
+            for number, kind in enumerate(world.parameters.tasks)
+        ]
+
+    @property
+    def has_ended(self) -> bool:
+        return all(task.has_ended for task in self._tasks)
+
+    def violations(self) -> Iterator[str]:
+        """Reads the final values, and yields the violations. Nothing may be in flight."""
+        sessions = [session for session in self._sessions if session.requests]
+        values = self._read([words("GET", key) for session in sessions for key in session.keys])
+        for session in sessions:
+            final = {key: next(values) for key in session.keys}
+            session.reads.append(Read("the final check", final, message=len(session.requests) - 1))
+            yield from session.violations()
+        commands = [words("LRANGE", key, 0, -1) for queue in self._queues for key in (queue.waiting, queue.started)]
+        reads = [
+            Operation("", tuple(command), self._world.now, reply=reply)
+            for command, reply in zip(commands, self._read(commands), strict=True)
+        ]
+        for at, queue in enumerate(self._queues):
+            yield from queue.violations(reads[2 * at : 2 * at + 2])
+        if histories := self._slow.histories:
+            values = self._read([command for history in histories for command in history.reads])
+            for history in histories:
+                yield from history.violations(next(values), next(values))
+
+    def _read(self, commands: list[Command]) -> Iterator[Any]:
+        node = self._world.nodes[self._world.leader_of(0).node]
+        with SimWire(Socket(node, partial(node.server.connect, False))) as wire:
+            for _ in range(ATTEMPTS):
+                replies = wire.pipeline(*commands) if commands else []
+                if outcome_of(replies) == "applied":
+                    return iter(replies)
+        raise Broken(f"keys are unreadable long after the last fault: {replies}")
