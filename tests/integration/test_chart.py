@@ -149,8 +149,11 @@ class TestRendering:
         assert [key for key in first if first[key] != second[key]] == [("Secret", "respkv")]
         assert first["Secret", "respkv"]["metadata"]["annotations"]["argocd.argoproj.io/hook"] == "Skip"
 
-    def test_the_notes_restart_only_the_nodes_of_their_release(self) -> None:
-        notes = helm("install", "shop", CHART, "--dry-run=client", "--namespace=live").partition("NOTES:")[2]
+    def test_the_notes_restart_only_the_nodes_of_their_release(self, tmp_path: Path) -> None:
+        # `helm template` omits the notes, and Helm 3 contacts a cluster even for a dry run.
+        chart = shutil.copytree(CHART, tmp_path / "chart")
+        (chart / "templates/notes.yaml").write_text('notes: {{ include "respkv/templates/NOTES.txt" . | quote }}')
+        notes = helm("template", "shop", chart, "--namespace=live", "--show-only=templates/notes.yaml")
         assert "get pods -l app.kubernetes.io/name=shop-respkv -o name" in notes
         assert notes.count("kubectl ") == notes.count("kubectl -n live ")
 
