@@ -198,6 +198,17 @@ groups:
           summary: The archive follower at {{ $labels.instance }} is down, or its standby lags or differs.
           runbook_url: docs/standby.md#watch-the-lag
 
+      # Automatic renewal usually happens when a third of the lifetime is left.
+      - alert: RespkvCertificateExpiring
+        expr: >-
+          respkv_tls_certificate_expiry_timestamp_seconds - time() < clamp_max(
+          (respkv_tls_certificate_expiry_timestamp_seconds - respkv_tls_certificate_start_timestamp_seconds) / 6, 14 * 86400)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.role }} certificate of {{ $labels.instance }} has {{ $value | humanizeDuration }} left.
+          runbook_url: docs/security.md#rotate-certificates
+
       - alert: RespkvUpgradeUnfinished
         expr: max by (job, namespace) (respkv_cluster_upgrade_due) == 1
         for: 7d

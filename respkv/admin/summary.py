@@ -28,6 +28,8 @@ from respkv.printable import printable
 
 PREPARED_WARNING_MS: Final = 5000  # longer than an election in shard 0
 BACKUP_WARNING_S: Final = 60  # as in conf/alerts.yml
+CERTIFICATE_WARNING_S: Final = 14 * 86400  # as in conf/alerts.yml
+CERTIFICATE_WARNING_SHARE: Final = 1 / 6  # of the lifetime; automatic renewal usually happens when a third is left
 _RECHECK_PAUSES_S: Final = (0.05, 0.15, 0.6, 1.2)  # two seconds in all, as the manual says
 _REMEDIES: Final = {
     "disk": "free or add disk space",
@@ -228,7 +230,7 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
     backup = _backup(nodes)
     lagging = _catch_up_warnings(shards)
     warnings = wrong_data + outages + shortages + lagging + _search_warnings(nodes) + links
-    warnings += _backup_warnings(backup) + settings + idle + zones
+    warnings += _backup_warnings(backup) + _certificate_warnings(nodes) + settings + idle + zones
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
         healthy=serves and not wrong_data and not isolated and not lagging,
@@ -492,6 +494,23 @@ def _backup_warnings(backup: BackupSummary | None) -> list[str]:
         return []
     forget = "if it was stopped for good, `respkv backup forget` ends this warning"
     return [f"{backup.description}, and {cause}: {remedy}; {forget}"]
+
+
+def _certificate_warnings(nodes: Sequence[NodeStatus]) -> list[str]:
+    now = int(time.time())
+    overdue: dict[tuple[str, str], list[str]] = {}
+    for node in nodes:
+        for role, kind in (("node", "TLS"), ("ca", "CA")):
+            if expiry := node.info.get(f"tls_{role}_expiry_time"):
+                left_s, lifetime_s = int(expiry) - now, int(expiry) - int(node.info[f"tls_{role}_start_time"])
+                if left_s < min(CERTIFICATE_WARNING_S, lifetime_s * CERTIFICATE_WARNING_SHARE):
+                    when = f"expires in {_duration(left_s)}" if left_s > 0 else f"expired {_duration(-left_s)} ago"
+                    overdue.setdefault((kind, when), []).append(node.node)
+    return [
+        f"the {kind} certificate of {', '.join(names)} {when}: renew it; if the files are already new, look for"
+        " certificates_not_renewed in the log"
+        for (kind, when), names in overdue.items()
+    ]
 
 
 def _links_to(name: str, views: Sequence[ClusterStatus]) -> dict[str, bool]:

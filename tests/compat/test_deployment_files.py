@@ -16,6 +16,7 @@ import redis
 from respkv.cli import example
 from respkv.cli.commands import app
 from tests.scenarios.server.archiver import report
+from tests.support.certificates import Authority
 from tests.support.cluster import ROOT, START_S, free_ports, running_cluster, wait_until
 from tests.support.deployment import ALERTS, BACKUP_MANIFEST, MANIFEST, TOOLS, load_yaml, manifest
 from tests.support.machines import require
@@ -30,7 +31,12 @@ FOLLOWER = {"job": "respkv-standby", "instance": "n4"}
 READS_HANG = 'degraded{instance="n1",resource="reads"}'
 
 # Series of a healthy cluster, as `metric{labels}` without the prefix and the nodes' job, and their constant values.
+VALID_FROM = 'tls_certificate_start_timestamp_seconds{instance="n1",role="node"}'
+VALID_UNTIL = 'tls_certificate_expiry_timestamp_seconds{instance="n1",role="node"}'
+EXPIRING = {"CertificateExpiring": {"instance": "n1", "role": "node"}}
 HEALTHY = {
+    VALID_FROM: -300 * 86400,
+    VALID_UNTIL: 65 * 86400,
     'up{instance="n1"}': 1,
     'shard_has_majority{instance="n1",shard="0"}': 1,
     'shard_is_leader{instance="n1",shard="0"}': 1,
@@ -104,6 +110,11 @@ SITUATIONS: dict[str, tuple[int, dict[str, int | str], dict[str, dict[str, str]]
     "near maxmemory": (6, {"maxmemory_used_bytes": 460}, {"NearMaxmemory": NODE}),
     "cache at maxmemory": (20, {"maxmemory_used_bytes": 501, "eviction_enabled": 1}, {}),
     "no maxmemory": (20, {"maxmemory_bytes": 0}, {}),
+    "certificate with 15 days left": (3, {VALID_UNTIL: 15 * 86400}, {}),
+    "certificate with 13 days left": (3, {VALID_UNTIL: 13 * 86400}, EXPIRING),
+    "short-lived certificate due": (42, {VALID_FROM: 0, VALID_UNTIL: 3600}, {}),
+    "short-lived certificate overdue": (53, {VALID_FROM: 0, VALID_UNTIL: 3600}, EXPIRING),
+    "certificate expired": (3, {VALID_UNTIL: 0}, EXPIRING),
     "reads hang": (3, {READS_HANG: 1}, {"DiskReadsHang": NODE | {"resource": "reads"}}),
     "one read hung": (8, {READS_HANG: "0 1 0x6"}, {"DiskReadsHang": NODE | {"resource": "reads"}}),
     "hang between scrapes": (8, {"hung_reads_total": "0 1x7"}, {"DiskReadsHang": NODE | {"resource": "reads"}}),
@@ -303,6 +314,7 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
         return {(name, frozenset(re.findall(r'(\w+)="', rest))) for name, rest in samples}
 
     with running_cluster(tmp_path, nodes=1, shards=1, start=False) as cluster:
+        cluster["n1"].options |= Authority(tmp_path).node_options() | {"TLS_PORT": str(free_ports(1))}
         cluster["n1"].options["METRICS_PORT"] = str(port)
         cluster.start()
         with redis.Redis(cluster["n1"].host, cluster["n1"].port) as client:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import signal
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -66,10 +65,8 @@ def wait_for_links(cluster: TestCluster, *, tls: int) -> None:
     wait_until(lambda: links() == {("2", str(tls))}, f"each node has two links, {tls} with TLS")
 
 
-def reload_certificates(node: NodeProcess) -> None:
-    before = node.log().count("certificates_renewed")
-    node.signal(signal.SIGHUP)
-    wait_until(lambda: node.log().count("certificates_renewed") > before, "the certificates are reloaded")
+def wait_for_renewal(node: NodeProcess, count: int) -> None:
+    wait_until(lambda: node.log().count("certificates_renewed") > count, "the certificates are reloaded")
 
 
 def test_tls_is_enabled_rotated_and_disabled_under_writes(tmp_path: Path) -> None:
@@ -90,9 +87,11 @@ def test_tls_is_enabled_rotated_and_disabled_under_writes(tmp_path: Path) -> Non
             for node in cluster.nodes:
                 assert run(node, second.script) == ""
             for issuer, *trusted in ((old, old, new), (new, old, new), (new, new)):
+                counts = [node.log().count("certificates_renewed") for node in cluster.nodes]
                 for node in cluster.nodes:
                     install(node, issuer, *trusted)
-                    reload_certificates(node)
+                for node, count in zip(cluster.nodes, counts, strict=True):
+                    wait_for_renewal(node, count)
         with writes_through([n1, n2]):
             n3.stop()
             n3.start()  # with the rewritten file; its links need the new certificates on both ends

@@ -405,3 +405,25 @@ def test_a_replica_that_should_vote_but_cannot_makes_the_cluster_unhealthy(
     nodes[2].shards = {} if replica is None else {0: replica}
     summary = summarize(nodes)
     assert (summary.healthy, summary.shards[0].catching_up) == (not is_behind, ("n3",) * is_behind)
+
+
+@pytest.mark.parametrize(
+    ("role", "lifetime_h", "left_h", "warning"),
+    [
+        ("node", 24, 8, None),
+        ("node", 24, 3, "the TLS certificate of n1, n2 expires in 3 h"),
+        ("node", 24, -2, "the TLS certificate of n1, n2 expired 2 h ago"),
+        ("ca", 87600, 15 * 24, None),
+        ("ca", 87600, 13 * 24, "the CA certificate of n1, n2 expires in 13 days"),
+    ],
+)
+def test_an_overdue_certificate_causes_a_warning_but_no_failure(
+    role: str, lifetime_h: int, left_h: int, warning: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("time.time", lambda: (lifetime_h - left_h) * 3600)
+    nodes = [responding("n1", None, "leader"), responding("n2", None), responding("n3", None)]
+    for node in nodes[:2]:  # n3 runs a release without these fields
+        node.info |= {f"tls_{role}_start_time": "0", f"tls_{role}_expiry_time": str(lifetime_h * 3600)}
+    summary = summarize(nodes)
+    assert [each.partition(":")[0] for each in summary.warnings] == ([warning] if warning else [])
+    assert summary.healthy

@@ -8,6 +8,7 @@ from respkv.cluster.comparison import ComparisonReport
 from respkv.histogram import Histogram
 from respkv.search import libraries
 from respkv.server.metrics.backup import BACKUP_GAUGES
+from respkv.server.metrics.certificates import CERTIFICATE_GAUGES
 from respkv.server.metrics.cold_reads import register_cold_read_metrics
 from respkv.server.metrics.counters import CROSS_SHARD_COUNTERS, MIGRATION_COUNTERS
 from respkv.server.metrics.membership import MEMBERSHIP_GAUGES
@@ -44,6 +45,7 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
         metrics.register(name, about, _by_shard(sources, read), labels=("shard",))
     metrics.register_gauges(sources.changes.status, MEMBERSHIP_GAUGES)
     metrics.register_gauges(sources.archivers.status, BACKUP_GAUGES)
+    metrics.register_gauges(lambda: sources.process.certificates, CERTIFICATE_GAUGES)
     metrics.register(
         "replica_mismatch",
         "1 if the replicas of the shard are known to differ.",

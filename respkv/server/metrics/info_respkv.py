@@ -107,6 +107,8 @@ def respkv(sources: MetricSources) -> Fields:
         "shards_led": leads,
         "peers_connected": len(sources.peers.links),
         "peers_tls": sum(link.is_tls for link in sources.peers.links.values()),
+        **{f"tls_{role}_start_time": each.start for role, each in sources.process.certificates.items()},
+        **{f"tls_{role}_expiry_time": each.expiry for role, each in sources.process.certificates.items()},
         "engine": config.engine,
         "appendfsync": config.appendfsync,
         "read_mode": config.read_mode,
