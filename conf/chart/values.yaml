@@ -18,7 +18,7 @@ nodes: 3
 # To lower `nodes` by one, run `respkv node remove` for the last pod's node, and confirm its id here.
 removedNode: ""
 # The nodes (1, 3 or 5) and shards of a new cluster. Each founder gets a replica of every shard.
-# Neither value can change later: use `nodes` and `respkv shard`.
+# Neither value can change later: use `nodes` and `respkv shard`. One founder is for development, and needs `nodes: 1`.
 founders: 3
 shards: 1
 

@@ -149,6 +149,9 @@ class TestRendering:
         assert [key for key in first if first[key] != second[key]] == [("Secret", "respkv")]
         assert first["Secret", "respkv"]["metadata"]["annotations"]["argocd.argoproj.io/hook"] == "Skip"
 
+    def test_a_sole_founder_does_not_join_itself(self) -> None:
+        assert "RESPKV_JOIN" not in variables(pod(render({"founders": 1, "nodes": 1})))
+
     def test_the_notes_restart_only_the_nodes_of_their_release(self, tmp_path: Path) -> None:
         # `helm template` omits the notes, and Helm 3 contacts a cluster even for a dry run.
         chart = shutil.copytree(CHART, tmp_path / "chart")
@@ -203,6 +206,7 @@ class TestRendering:
             (memory_limit("2gb"), "memory"),
             (memory_limit("512m"), "such as 2Gi"),
             ({"nodes": 2}, "below the 3 founders"),
+            ({"founders": 1}, "Set nodes=1"),
             ({"fullnameOverride": "a" * 53}, "at most 52"),
             ({"fullnameOverride": "a.b"}, "set fullnameOverride"),
             ({"backup": {"enabled": True}}, "Set backup.destination"),

@@ -10,6 +10,9 @@
 {{- if lt (int .Values.nodes) (int .Values.founders) -}}
   {{- fail (print "nodes cannot be below the " .Values.founders " founders. Raise nodes, or for a new cluster without "
       "fault tolerance, set founders=1.") -}}
+{{- else if and (eq (int .Values.founders) 1) (gt (int .Values.nodes) 1) -}}
+  {{- fail (print "A cluster with one founder cannot grow, because that pod would start an empty cluster if it lost its "
+      "volume. Set nodes=1, or install a release with founders=3 and copy the data with `respkv import`.") -}}
 {{- end -}}
 
 {{- with ((.Values.resources).limits).memory -}}

@@ -87,9 +87,11 @@ spec:
               value: {{ quote .Values.founders }}
             - name: RESPKV_CLUSTER_SHARDS
               value: {{ quote .Values.shards }}
+            {{- if gt (int .Values.founders) 1 }}{{/* A sole founder would try to join itself. */}}
             # Every other pod joins through a founder.
             - name: RESPKV_JOIN
               value: {{ join "," $join }}
+            {{- end }}
             - name: RESPKV_ZONE  # empty if the pod lacks this label; the node then counts as a zone of its own
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
