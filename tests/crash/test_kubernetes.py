@@ -1,142 +1,30 @@
-"""Runs the pods of conf/kubernetes.yaml as local processes, with its command, environment, hook and probes.
-
-`StatefulSet` stands in for the controller, the kubelet and DNS. Nothing here talks to a Kubernetes cluster.
-"""
+"""Runs the pods of conf/kubernetes.yaml as local processes, through failures, scaling and recovery."""
 
 from __future__ import annotations
 
-import http.client
-import itertools
 import json
 import re
-import shlex
-import shutil
-import subprocess
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.cluster import ROOT, START_S, STOP_S, wait_until
+from tests.support.cluster import wait_until
 from tests.support.deployment import TOOLS, manifest
-from tests.support.machines import PASSWORD, SECRET, Machine, create_bridge, require, run_isolated
+from tests.support.machines import PASSWORD, SECRET, require, run_isolated
+from tests.support.pods import Namespace, Pod
 
 pytestmark = pytest.mark.campaign
 
-NAMESPACE = "shop"
 NEW_SECRET = "a7" * 32
-FIELDS = {"metadata.namespace": NAMESPACE, "metadata.labels['topology.kubernetes.io/zone']": ""}
 
 
-def expand(text: str, variables: Mapping[str, str]) -> str:
-    """Expands `$(NAME)` as Kubernetes does, but requires every name to be defined."""
-    return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
-
-
-class Pod(Machine):
-    """One pod, whose volume outlives its process."""
-
-    def __init__(self, directory: Path, name: str, number: int, spec: dict[str, Any]) -> None:
-        super().__init__(directory, name, number, ("/data", "/etc/respkv", "/opt/respkv"))
-        [self.container] = spec["containers"]
-        self.process: subprocess.Popen[bytes] | None = None
-        self.mounts = {each["name"]: self.root / each["mountPath"][1:] for each in self.container["volumeMounts"]}
-        for path in self.mounts.values():
-            path.mkdir(parents=True)
-        shutil.copy(ROOT / "conf/image.toml", self.root / "etc/respkv/respkv.toml")
-        self.replace_volume()
-
-    def replace_volume(self) -> None:
-        shutil.rmtree(self.mounts["data"])
-        (self.mounts["data"] / "lost+found").mkdir(parents=True)
-
-    def environment(self) -> dict[str, str]:
-        [image] = re.findall(r"^ENV (.*)$", (ROOT / "conf/Dockerfile").read_text(), re.M)
-        variables = dict(pair.split("=", 1) for pair in shlex.split(image))
-        for entry in self.container["env"]:
-            match entry:
-                case {"value": value}:
-                    variables[entry["name"]] = expand(value, variables)
-                case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
-                    variables[entry["name"]] = (FIELDS | {"metadata.name": self.name})[path]
-                case _:
-                    assert entry["valueFrom"] == {"secretKeyRef": {"name": "respkv", "key": "password"}}
-                    variables[entry["name"]] = PASSWORD
-        return super().environment() | {name: self.localize(value) for name, value in variables.items()}
-
-    def start(self) -> None:
-        variables = self.environment()
-        command = self.command(expand(word, variables) for word in self.container["command"])
-        with (self.root / "respkv.log").open("ab") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=self.mounts["data"], env=variables)
-
-    def execute(self, *words: str, check: bool = True) -> bool:
-        """Runs a command like `kubectl exec`, and returns whether it succeeded."""
-        return not subprocess.run(self.command(words), env=self.environment(), check=check, timeout=START_S).returncode
-
-    def exit_status(self) -> int:
-        assert self.process is not None
-        return self.process.wait(STOP_S)
-
-    def terminate(self) -> None:
-        assert self.process is not None
-        self.execute(*self.container["lifecycle"]["preStop"]["exec"]["command"])
-        self.process.terminate()
-        assert self.exit_status() == 0
-
-    def kill(self) -> None:
-        assert self.process is not None
-        self.process.kill()
-        self.exit_status()
-
-    def passes(self, probe: str) -> bool:
-        assert self.process is not None
-        assert self.process.poll() is None, f"{self.name} has exited"
-        request = self.container[probe]["httpGet"]
-        [port] = [each["containerPort"] for each in self.container["ports"] if each["name"] == request["port"]]
-        connection = http.client.HTTPConnection(self.host, port, timeout=START_S)
-        try:
-            connection.request("GET", request["path"])
-            return connection.getresponse().status == 200
-        finally:
-            connection.close()
-
-    def wait_for(self, *probes: str) -> None:
-        wait_until(lambda: all(map(self.passes, probes)), f"{self.name} passes {probes}")
-
-
-class StatefulSet:
-    """Creates the pods, gives each start a new address, and publishes their names."""
+class StatefulSet(Namespace):
+    """The objects of the manifest, with the Secret that the operator creates."""
 
     def __init__(self, directory: Path) -> None:
-        create_bridge()
-        objects = manifest()
-        self.spec = objects["StatefulSet", "respkv"]["spec"]
-        assert self.spec["podManagementPolicy"] == "Parallel"
-        assert self.spec["updateStrategy"] == {"type": "OnDelete"}
-        assert objects["Service", self.spec["serviceName"]]["spec"]["publishNotReadyAddresses"]
-        template = self.spec["template"]["spec"]
-        self.pods = [Pod(directory, f"respkv-{ordinal}", ordinal + 1, template) for ordinal in range(4)]
-        self._numbers = itertools.count(10)
-        self._records: dict[str, str] = {}
-        self._hosts = directory / "hosts"
-        self._hosts.touch()
-        subprocess.run(["mount", "--bind", self._hosts, "/etc/hosts"], check=True)  # in the private mount namespace
-        self.set_secret(SECRET)
-
-    def set_secret(self, *lines: str) -> None:
-        for pod in self.pods:
-            new = pod.mounts["secret"] / "new"
-            new.write_text("\n".join(lines))
-            new.replace(pod.mounts["secret"] / "cluster-secret")
-
-    def create(self, *pods: Pod) -> None:
-        for pod in pods:
-            pod.set_address(next(self._numbers))
-            self._records[f"{pod.name}.{self.spec['serviceName']}.{NAMESPACE}.svc"] = pod.host
-            self._hosts.write_text("".join(f"{host} {name}\n" for name, host in self._records.items()))
-            pod.start()
+        super().__init__(directory, manifest())
+        self.patch("Secret", "respkv", {"cluster-secret": SECRET, "password": PASSWORD})
 
     def roll_out(self, *pods: Pod) -> None:
         """Creates the pods, waits until they are ready, and checks the data through each."""
@@ -184,7 +72,7 @@ def lose_pods(cluster: StatefulSet) -> None:
 def rotate_secret_and_update(cluster: StatefulSet) -> None:
     founders = cluster.pods[:3]
     for step, lines in enumerate([(SECRET, NEW_SECRET), (NEW_SECRET, SECRET), (NEW_SECRET,)], 1):
-        cluster.set_secret(*lines)
+        cluster.patch("Secret", "respkv", {"cluster-secret": "\n".join(lines)})
         wait_until(lambda n=step: all(pod.log().count("cluster_secret_reloaded") == n for pod in founders), "a reload")
     for pod in founders:
         wait_until(lambda pod=pod: pod.execute("/opt/respkv/bin/respkv", "status", check=False), "all are ready")
@@ -211,7 +99,7 @@ def scale(cluster: StatefulSet) -> None:
         fourth.replace_volume()
     assert cluster.members() == founders
 
-    (fourth.mounts["node-ids"] / "respkv-3").write_text("respkv-3b")
+    cluster.patch("ConfigMap", "respkv-node-ids", {"respkv-3": "respkv-3b"})
     cluster.roll_out(fourth)
     cluster.wait_connected(*founders, "respkv-3b")
 
@@ -251,18 +139,17 @@ def recovery(directory: Path) -> None:
         pod.wait_for("startupProbe")
     wait_until(lambda: not any(pod.passes("readinessProbe") for pod in founders), "no pod is ready")
 
+    cluster.patch("ConfigMap", "respkv-maintenance", {"paused": "yes"})
     for pod in founders:
-        (pod.mounts["maintenance"] / "paused").touch()
         pod.terminate()
     for pod in (first, third):
         pod.replace_volume()
-        (pod.mounts["node-ids"] / pod.name).write_text(f"{pod.name}b")
+        cluster.patch("ConfigMap", "respkv-node-ids", {pod.name: f"{pod.name}b"})
     cluster.create(*founders)
     wait_until(lambda: all("paused by" in pod.log() for pod in founders), "the pods wait")
     survivor.execute("env", "RESPKV_NODE=respkv-1", "/opt/respkv/bin/respkv", "recover", "/data", "--yes")
 
-    for pod in founders:
-        (pod.mounts["maintenance"] / "paused").unlink()
+    cluster.patch("ConfigMap", "respkv-maintenance", {"paused": None})
     for pod in founders:
         pod.wait_for("startupProbe", "readinessProbe")
     survivor.execute("/opt/respkv/bin/respkv", "shard", "replicas", "3", "--yes")
