@@ -31,6 +31,7 @@ from respkv.server.dispatch.cluster_scripts import ClusterScripts
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import Hooks
+from respkv.server.dispatch.order import may_push
 from respkv.server.dispatch.scope import check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import check_admission
 from respkv.server.events.flushes import flush_logger
@@ -196,8 +197,8 @@ class ExecPlan:
         if self.fanned_out and len(self.work) == 1:
             [shard] = self.work
             assigned = sorted(assigned + [(at, shard, index) for at, _, _, own in self.fanned_out for index in own])
-        any_write = self.cross_shard.reports_writes()
-        pushing = [at for at, _, _ in assigned if specs[at].is_write and (any_write or specs[at].routing.uses_scripts)]
+        reports_writes = self.cross_shard.reports_writes()
+        pushing = [at for at, _, _ in assigned if may_push(specs[at], reports_writes=reports_writes)]
         for position in self.local:
             if not pushing or position > pushing[-1]:
                 return

@@ -144,8 +144,8 @@ class GeneralRoute:
             if batch.replies and call.spec.routing.may_block:  # earlier replies must not wait with it
                 return False
             is_idle = not (batch.pending or connection.reply_queue)
-            if not is_idle and (self._order.must_wait(call, batch) or self._is_cross_shard(call)):
-                return False  # it must follow the client's earlier commands on every shard
+            if not is_idle and self._order.call_must_wait(call, batch, is_cross_shard=self._is_cross_shard(call)):
+                return False
             if session.reply_mode and enables_replies(session, call):
                 session.reply_mode = REPLY_ON
                 return False

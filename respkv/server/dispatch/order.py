@@ -1,24 +1,17 @@
 """Decides when a connection's next command must wait for those that it has in flight.
 
-A shard executes a connection's commands in order, so most need not wait. These do:
+A shard executes a connection's commands in order, so most need not wait. `Order` has one table for the others: for each
+`Kind` of next command, what must not be in flight. The general route pauses the connection while a command must wait,
+and the batched route leaves such a command to the general route. docs/internals/message-order.md has the reasons.
 
-- `WAIT`, and a change of subscriptions, start once the earlier writes have their replies. The connection pauses.
-- `PUBLISH` follows the earlier reads and writes. A pause would cost a pipeline one commit per message, so it waits in
-  `Connection.deferred_messages`, and later data commands are submitted meanwhile. Any later command that may send or
-  subscribe to messages waits for it.
-- A script waits for the commands on other shards, because it may publish. In the cluster view, it does so only if its
-  source may publish and some node has subscribers. A cross-shard command waits for all.
-- A blocking pop waits unless the earlier replies are certain to come first. Its element can be pushed back only until
-  it is answered, so that answer must not wait in the reply queue while the client may disconnect.
-- A tracking client's read waits for its own write of that key, and a subscriber's command for its own script
-  (`respkv.server.events.placement`).
-- With `ordered-pipelines`, a connection of the standalone view has commands in flight on one shard at a time. In
-  either view, a data command then also waits for an earlier message that its notifications could overtake.
+`respkv.server.events.placement` ends the bursts of tracking clients and subscribers before they reach either route.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
+from enum import IntEnum, auto
+from functools import cache
 
 from respkv.commands.core.table import Spec, find, spec_keys
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
@@ -26,6 +19,33 @@ from respkv.server.dispatch.call import Call
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
+
+InFlight = Callable[[PipelineBatch, ShardHandle | None], bool]
+"""Returns whether a client has certain commands in flight, in its current batch or in earlier ones.
+
+The second argument is the shard of its next command, or None unless that uses exactly one.
+"""
+
+
+class Kind(IntEnum):
+    """A row of the table: the commands that wait for the same things."""
+
+    LOCAL = auto()  # it uses no shard, or is queued inside MULTI
+    DATA = auto()  # also a planned transaction without scripts
+    CROSS_SHARD = auto()
+    WAIT = auto()  # WAIT and WAITAOF
+    MESSAGE = auto()  # PUBLISH and SPUBLISH
+    SUBSCRIBER_MESSAGE = auto()
+    SUBSCRIPTION = auto()
+    AFTER_MESSAGES = auto()  # any other command without a shard that concerns messages, or may block
+    SCRIPT = auto()
+    TENTATIVE_SCRIPT = auto()  # planned for one of several shards
+    PUBLISHING_SCRIPT = auto()  # in the cluster view, and while some node has subscribers
+    EXEC = auto()
+    MESSAGING_EXEC = auto()  # its transaction has a WAIT, a message or a change of subscriptions
+    BLOCKING_READ = auto()
+    BLOCKING_POP = auto()
+    PLANNED_BLOCKING = auto()  # a blocking read or pop whose keys are known to be on one shard
 
 
 class Order:
@@ -42,89 +62,141 @@ class Order:
         self._router = router
         self._reports_writes = reports_writes
         self._may_publish = may_publish
+        self._waits_for: dict[Kind, tuple[InFlight, ...]] = {
+            Kind.LOCAL: (),
+            Kind.DATA: (self._ordered_commands,),
+            Kind.CROSS_SHARD: (_unsent_replies,),
+            Kind.WAIT: (_writes,),
+            Kind.MESSAGE: (),  # it is deferred instead, because a pause would cost one commit per message
+            Kind.SUBSCRIBER_MESSAGE: (must_defer_message,),  # its own message precedes the reply
+            Kind.SUBSCRIPTION: (_messages, _writes),
+            Kind.AFTER_MESSAGES: (_messages,),
+            Kind.SCRIPT: (_messages, self._ordered_commands),
+            Kind.TENTATIVE_SCRIPT: (_messages, _other_shards, _slower_commands, _reads_of_batch),
+            Kind.PUBLISHING_SCRIPT: (_messages, _other_shards),
+            Kind.EXEC: (_messages, self._ordered_commands),
+            Kind.MESSAGING_EXEC: (_messages, _all_commands),
+            Kind.BLOCKING_READ: (_messages, self._ordered_commands),
+            Kind.BLOCKING_POP: (_messages, _all_commands),
+            Kind.PLANNED_BLOCKING: (_messages, _other_shards, _slower_commands),
+        }
+
+    def must_wait(self, kind: Kind, batch: PipelineBatch, handle: ShardHandle | None) -> bool:
+        """Returns whether the next command of `batch` must wait. That of a client with nothing in flight never does."""
+        for is_in_flight in self._waits_for[kind]:  # noqa: SIM110 - `any` costs three times as much
+            if is_in_flight(batch, handle):
+                return True
+        return False
+
+    def call_must_wait(self, call: Call, batch: PipelineBatch, *, is_cross_shard: bool) -> bool:
+        """Like `must_wait`, for a command of the general route, whose kind and shard are not known yet."""
+        session = call.connection.session
+        kind = Kind.CROSS_SHARD if is_cross_shard else _kind_of(call.spec, session)
+        if not (self.ordered_pipelines or (session.cluster_view and kind is Kind.SCRIPT)):
+            return self.must_wait(kind, batch, None)  # the shard does not matter
+        handles = set(map(self._router.handle_of, spec_keys(call.spec, call.args)))
+        handle = next(iter(handles)) if len(handles) == 1 else None
+        if self.must_wait(kind, batch, handle):
+            return True
+        if not (session.cluster_view and kind is Kind.SCRIPT and handles and self._router.only_handle is None):
+            return False
+        # Searching the script's source costs more than the table.
+        return self.must_wait(Kind.PUBLISHING_SCRIPT, batch, handle) and self._may_publish(call.args)
 
     def is_ordered(self, session: Session) -> bool:
         """Returns whether the client's commands must keep their order across shards."""
         return self.ordered_pipelines and self._router.only_handle is None and not session.cluster_view
 
-    def allows(self, batch: PipelineBatch, handles: Collection[ShardHandle]) -> bool:
-        """Returns whether the next commands of `batch`, which use the shards of `handles`, may be submitted now."""
-        connection = batch.connection
-        if connection.publishing and self.ordered_pipelines and self._reports_writes():
+    def _ordered_commands(self, batch: PipelineBatch, handle: ShardHandle | None) -> bool:
+        """With `ordered-pipelines`: commands on other shards, and messages that a write's effects could overtake."""
+        if not self.ordered_pipelines:
             return False
-        return not self.is_ordered(connection.session) or (len(handles) == 1 and _stays_on(batch, *handles))
-
-    def must_wait(self, call: Call, batch: PipelineBatch) -> bool:
-        """Returns whether a command of the general route must wait for the commands that its client has in flight."""
-        spec, session = call.spec, call.session
-        routing, transaction, is_publishing = spec.routing, session.transaction, call.connection.publishing > 0
-        if transaction is not None:
-            if not routing.runs_transaction:
-                return False
-            follows = any(each.spec.routing.follows_writes or _subscribes(each.spec) for each in transaction.requests)
-            if is_publishing or (follows and _has_pending(batch)):
-                return True
-        elif routing.follows_writes and routing.may_block:  # WAIT and WAITAOF
-            return _is_behind_writes(batch)
-        elif routing.follows_writes:  # PUBLISH; a subscriber pauses, because its own message precedes the reply
-            return session.subscriptions is not None and must_defer_message(batch)
-        elif is_publishing and (spec.group == "pubsub" or routing.uses_scripts or routing.may_block):
+        if _messages(batch, handle) and self._reports_writes():
             return True
-        elif routing.may_block and spec.is_write:
-            return _has_pending(batch)
-        elif _subscribes(spec):
-            return _is_behind_writes(batch)
-        elif session.cluster_view and routing.uses_scripts and (keys := spec_keys(spec, call.args)):
-            handle = self._router.handle_of(keys[0])
-            return self._router.only_handle is None and not _stays_on(batch, handle) and self._may_publish(call.args)
-        uses_shards = spec.kind == "data" or routing.waits_for_gate
-        if not uses_shards or not (is_publishing or self.is_ordered(session)):
-            return False
-        handles = set(map(self._router.handle_of, spec_keys(spec, call.args)))
-        return _has_pending(batch) and not self.allows(batch, handles)
+        return self.is_ordered(batch.connection.session) and _other_shards(batch, handle)
 
 
-def _subscribes(spec: Spec) -> bool:
-    """Returns whether the command adds or removes subscriptions."""
-    return spec.group == "pubsub" and spec.routing.runs_while_subscribed
+def may_push(spec: Spec, *, reports_writes: bool) -> bool:
+    """Returns whether a command may cause pushes, so that its shard must send a transaction's earlier messages."""
+    return spec.is_write and (reports_writes or spec.routing.uses_scripts)
 
 
-def _has_pending(batch: PipelineBatch) -> bool:
+# -- the kind of a command
+
+
+def _kind_of(spec: Spec, session: Session) -> Kind:
+    if session.transaction is None:
+        kind = _declared_kind(spec)
+        return Kind.SUBSCRIBER_MESSAGE if session.subscriptions is not None and kind is Kind.MESSAGE else kind
+    if not spec.routing.runs_transaction:
+        return Kind.LOCAL
+    queued = {_declared_kind(each.spec) for each in session.transaction.requests}
+    return Kind.MESSAGING_EXEC if queued & {Kind.WAIT, Kind.MESSAGE, Kind.SUBSCRIPTION} else Kind.EXEC
+
+
+@cache
+def _declared_kind(spec: Spec) -> Kind:
+    routing = spec.routing
+    if spec.kind == "data" or routing.waits_for_gate:
+        if routing.may_block:
+            return Kind.BLOCKING_POP if spec.is_write else Kind.BLOCKING_READ
+        return Kind.SCRIPT if routing.uses_scripts else Kind.DATA
+    if routing.follows_writes:
+        return Kind.WAIT if routing.may_block else Kind.MESSAGE
+    if spec.group == "pubsub" and routing.runs_while_subscribed:
+        return Kind.SUBSCRIPTION
+    return Kind.AFTER_MESSAGES if spec.group == "pubsub" or routing.may_block or routing.uses_scripts else Kind.LOCAL
+
+
+# -- what is in flight
+
+
+def _unsent_replies(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+    return bool(batch.pending or batch.connection.reply_queue)
+
+
+def _all_commands(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
     return any(entry.pending for entry in (batch, *batch.connection.reply_queue))
 
 
-def _stays_on(batch: PipelineBatch, handle: ShardHandle) -> bool:
-    """Returns whether all that the client has in flight is in the log order of one shard."""
+def _messages(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+    return batch.connection.publishing > 0
+
+
+def _writes(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+    """Writes to any shard, and deferred messages."""
+    entries = (batch, *batch.connection.reply_queue)
+    return bool(batch.connection.deferred_messages) or any(entry.pending and entry.handles for entry in entries)
+
+
+def _other_shards(batch: PipelineBatch, handle: ShardHandle | None) -> bool:
+    """Commands that are not in the log order of the next command's shard."""
     for entry in (batch, *batch.connection.reply_queue):
-        if entry.pending and not 0 < entry.handles.count(handle) == len(entry.handles):
-            return False
-    return True
+        if entry.pending and (handle is None or not 0 < entry.handles.count(handle) == len(entry.handles)):
+            return True
+    return False
 
 
-def is_answered_in_order(batch: PipelineBatch, handle: ShardHandle) -> bool:
-    """Returns whether the client's commands in flight complete no later than its next write to the shard.
+def _slower_commands(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+    """Commands of earlier batches that may complete after a later write to the same shard.
 
-    Reads may wait for the disk, and the reply to a script may be held (`respkv.server.events.follow_ups`). Of the
-    commands in `batch` itself, only their shard is checked.
+    Reads may wait for the disk, and the reply to a script for its messages (`respkv.server.events.follow_ups`).
     """
-    if not _stays_on(batch, handle):
-        return False
     for entry in batch.connection.reply_queue:
         if entry.pending:
             assert isinstance(entry, PipelineBatch | CrossClientBatch)
             for args in entry.commands[: len(entry.replies)]:
                 if (spec := find(args[0])) is None or not spec.is_write or spec.routing.uses_scripts:
-                    return False
-    return True
+                    return True
+    return False
 
 
-def _is_behind_writes(batch: PipelineBatch) -> bool:
-    """Returns whether the client has writes in flight to any shard, or deferred messages."""
-    entries = (batch, *batch.connection.reply_queue)
-    return bool(batch.connection.deferred_messages) or any(entry.pending and entry.handles for entry in entries)
+def _reads_of_batch(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+    """Reads in the current batch, which must not see the repetition of a later script."""
+    return batch.pending != len(batch.handles)
 
 
-def must_defer_message(batch: PipelineBatch) -> bool:
+def must_defer_message(batch: PipelineBatch, _handle: ShardHandle | None = None) -> bool:
     """Returns whether the client has deferred messages, or commands in flight other than messages."""
     connection = batch.connection
     if connection.deferred_messages or batch.pending > batch.pending_messages:

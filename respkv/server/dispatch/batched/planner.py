@@ -39,7 +39,7 @@ from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import for_shard
-from respkv.server.dispatch.order import Order, is_answered_in_order
+from respkv.server.dispatch.order import Kind, Order, may_push
 from respkv.server.dispatch.shards import has_writes_in_flight, read_local, read_together
 from respkv.server.metrics.timekeeper import TIMED_ALONE_S, TRANSACTION, Timekeeper
 from respkv.server.routing import SlotRouter
@@ -95,7 +95,7 @@ class Planner:
         if handle is None:
             return False
         is_idle = not (batch.pending or connection.reply_queue)
-        if not (is_idle or self._order.allows(batch, [handle])):
+        if not is_idle and self._order.must_wait(Kind.DATA, batch, handle):
             return False
         is_read = not (spec.is_write or has_writes_in_flight(connection, batch, handle))
         if is_read and handle.serves_reads:
@@ -159,14 +159,13 @@ class Planner:
     # -- scripts
 
     def _may_run_script(self, batch: PipelineBatch, args: list[bytes], handle: ShardHandle) -> bool:
-        """A script may publish, so it must follow the client's messages, and its writes to other shards."""
-        if batch.connection.publishing:
-            return False
         if self._router.only_handle is not None:
-            return True
-        is_known = hash(args[1]) in self._cross_shard.spanning_scripts.local
-        has_only_writes = batch.pending == len(batch.handles)  # a pending read must not see the repetition
-        return is_known and has_only_writes and is_answered_in_order(batch, handle)
+            kind = Kind.SCRIPT
+        elif hash(args[1]) in self._cross_shard.spanning_scripts.local:
+            kind = Kind.TENTATIVE_SCRIPT
+        else:
+            return False
+        return not ((batch.pending or batch.connection.reply_queue) and self._order.must_wait(kind, batch, handle))
 
     def repeat(self, connection: Connection, entry: QueuedReplies, args: list[bytes]) -> None:
         """Executes a tentative script of `entry` again, across shards, in a batch for which no other client waits."""
@@ -179,11 +178,11 @@ class Planner:
 
     def block(self, connection: Connection, command: KeyedCommand, args: list[bytes]) -> bool:
         """Submits a command that waits unless its keys have data. Returns False if it needs the general route."""
-        if not (connection.batchable and command.asks_to_block(args)) or connection.publishing:
+        if not (connection.batchable and command.asks_to_block(args)):
             return False
         handle = self._route.target(connection, command, args, may_block=True)
         batch = PipelineBatch(connection, 0, [b""], [args])
-        if handle is None or (connection.reply_queue and not is_answered_in_order(batch, handle)):
+        if handle is None or (connection.reply_queue and self._order.must_wait(Kind.PLANNED_BLOCKING, batch, handle)):
             return False
         try:
             wait = wait_of(args)
@@ -226,7 +225,7 @@ class Planner:
     def _plan_transaction(self, batch: PipelineBatch, resolved: Resolved) -> bool:
         """Takes the commands from MULTI to EXEC. The shard gets the same operation as from the general route."""
         connection, commands, first = batch.connection, batch.commands, len(batch.replies)
-        session, target, handle = connection.session, self._route.target, None
+        session, target, handle, kind = connection.session, self._route.target, None, Kind.DATA
         keyed: list[KeyedCommand] = []
         queued: list[list[bytes]] = []
         messages: dict[int, list[bytes]] = {}  # the PUBLISH commands, by position in the transaction
@@ -240,11 +239,11 @@ class Planner:
                 messages[index - first - 1] = args
                 continue
             owner = target(connection, command, args, may_block=True)
-            if owner is None or (keyed and owner is not handle):
+            if owner is None or (keyed and owner is not handle) or (command.is_script and not self._router.only_handle):
                 return False
-            if command.is_script and (self._router.only_handle is None or connection.publishing or messages):
-                return False
-            if messages and command.spec.is_write and self._cross_shard.reports_writes():
+            if command.is_script:
+                kind = Kind.SCRIPT
+            if messages and may_push(command.spec, reports_writes=self._cross_shard.reports_writes()):
                 return False
             handle, args[0] = owner, command.name
             keyed.append(command)
@@ -253,9 +252,9 @@ class Planner:
             return False
         if handle is None or len(commands[first]) != 1 or len(args) != 1 or handle.restriction is not None:
             return False
-        if messages and session.subscriptions is not None:
+        if messages and session.subscriptions is not None:  # only the general route places its own messages
             return False
-        if (batch.pending or connection.reply_queue) and not self._order.allows(batch, [handle]):
+        if (batch.pending or connection.reply_queue) and self._order.must_wait(kind, batch, handle):
             return False
         if sum(map(len, chain.from_iterable(commands[first:index]))) >= handle.tunables.large_value_bytes:
             return False  # the general route enforces the size limit of a transaction, which is far above this

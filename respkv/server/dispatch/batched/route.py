@@ -36,7 +36,7 @@ from respkv.server.dispatch.batched.keyed import KeyedCommand, keyed_commands
 from respkv.server.dispatch.batched.parked import ParkedReads
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import Hooks, for_shard
-from respkv.server.dispatch.order import Order
+from respkv.server.dispatch.order import Kind, Order
 from respkv.server.dispatch.shards import NOT_LOCAL, NotLocal, admits, has_oversized_value, read_local, read_together
 from respkv.server.metrics.timekeeper import TIMED_ALONE_S, Timekeeper
 from respkv.server.session.request import Request
@@ -424,7 +424,9 @@ class BatchedRoute:
         if batch.size >= self._large_bytes and not is_plain:
             return False
         indexes = self._by_shard(keys)
-        if (len(indexes) > 1 or connection.reply_queue) and not self._order.allows(batch, indexes):
+        if len(indexes) > 1 and self._order.is_ordered(session):
+            return False
+        if connection.reply_queue and self._order.must_wait(Kind.DATA, batch, next(iter(indexes))):
             return False
         for handle in indexes:
             is_limited = handle.value_bytes_max or handle.restriction is not None or session.cluster_view
