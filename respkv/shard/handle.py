@@ -471,8 +471,7 @@ class ShardHandle:
         self.inflight.fail_overdue(now, self._unavailable)
         self.turns.tick(now, self._unavailable)
         self.reads.tick(now, self._unavailable)
-        self.blocked.fail_unresolved(now)
-        self.blocked.deliver_logged(now)
+        self.blocked.expire(now)
         self.blocked.retry_restores()
         if not self.leadership.follows_log:
             self.blocked.tick(now)

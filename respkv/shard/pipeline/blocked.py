@@ -2,6 +2,7 @@
 
 A client's *registration* sends its command to the leader as a `Block` operation, which serves the client or queues it
 as a waiter. Its *withdrawal* asks the leader to remove it from the wait queues.
+`respkv.shard.pipeline.blocked_client` names its states.
 
 The leader keeps the wait queues in memory (`respkv.shard.state.wait_queues`). After a leader change or a broken
 connection to a peer, this node therefore registers its unserved clients again, and also if the leader has dropped them
@@ -29,7 +30,6 @@ meanwhile is answered when the script ends.
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Callable
 from functools import partial
@@ -39,10 +39,11 @@ from respkv import errors
 from respkv.commands.waiting import undo_pop_command
 from respkv.reply import Reply, RespError
 from respkv.shard.pipeline.batcher import Batcher
+from respkv.shard.pipeline.blocked_client import HAS_OUTCOME, IN_SEARCH, WANTS_DATA, BlockedClient, Registration, State
 from respkv.shard.pipeline.callers import submit
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.undelivered import Release, Undelivered, log_undelivered
-from respkv.shard.protocol.blocking import PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw
+from respkv.shard.protocol.blocking import NEW, PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw
 from respkv.shard.protocol.entry import Origin, decode_replies, encode_replies
 from respkv.shard.protocol.messages import ClientServed, Send
 from respkv.shard.protocol.migration import outdated_routing
@@ -58,54 +59,6 @@ def _maybe_served() -> RespError:
     return errors.timeout("an earlier leader may have served this client")
 
 
-class BlockedClient:
-    """A client in a blocking command. `answer` is called once, with its reply.
-
-    Attributes:
-        number: identifies it among this node's blocked clients, in log entries and in messages between nodes.
-        known: the log index up to which a leader has confirmed that it was not served; negative until one queues it.
-        is_registering: its first registration has no outcome yet, so its earlier commands may still be in flight.
-        is_withdrawing: its removal from the wait queues has been requested.
-        is_abandoned: it has disconnected or received an error, and takes no further reply.
-        timeout_reply: the reply that it gets if it times out.
-        on_queued: gets the log index after which its first registration found no data.
-    """
-
-    __slots__ = (
-        "answer",
-        "arrived_ms",
-        "client",
-        "command",
-        "is_abandoned",
-        "is_registering",
-        "is_withdrawing",
-        "known",
-        "number",
-        "on_queued",
-        "timeout_reply",
-    )
-
-    def __init__(
-        self,
-        client: Any,
-        number: int,
-        arrived_ms: int,
-        command: list[bytes],
-        answer: Callable[[Reply], None],
-        on_queued: Callable[[int], None] | None,
-    ) -> None:
-        self.client = client
-        self.number = number
-        self.arrived_ms = arrived_ms
-        self.command = command
-        self.answer = answer
-        self.on_queued = on_queued
-        self.timeout_reply: Reply = None
-        self.known = -1
-        self.is_registering = True
-        self.is_withdrawing = self.is_abandoned = False
-
-
 class BlockedClients:
     """The clients of `node` that are blocked on keys of one shard.
 
@@ -113,7 +66,7 @@ class BlockedClients:
 
     Attributes:
         applying: the index of the entry that is being applied, whose served clients may be unknown yet; otherwise -1.
-        unresolved: by client number, the deadline of the log search that must show whether the client was served.
+        timed: by number, the few clients whose state has a deadline, so that ticks need not visit the others.
     """
 
     def __init__(
@@ -127,7 +80,7 @@ class BlockedClients:
         restore: Callable[[list[bytes]], None],
     ) -> None:
         self.applying = -1
-        self.unresolved: dict[int, float] = {}
+        self.timed: dict[int, BlockedClient] = {}
         self.undelivered = Undelivered()
         self.restore = restore
         self._shard = leadership.shard
@@ -136,8 +89,7 @@ class BlockedClients:
         self._state = state
         self._send = send
         self._node = node
-        self._clients: dict[int, BlockedClient] = {}
-        self._logged: dict[int, tuple[BlockedClient, Reply, float]] = {}  # served clients, with reply and deadline
+        self._clients: dict[int, BlockedClient] = {}  # by number, until they are DONE
         self._number = random.getrandbits(48)  # random, to differ from the numbers used before a restart
         self._changes = 0  # counts the events in which a leader may have lost its waiters
         self._registered_at = 0.0
@@ -145,7 +97,15 @@ class BlockedClients:
 
     def __len__(self) -> int:
         """The number of clients, and of pops and pushes that a stopping node must wait for."""
-        return len(self._clients) + len(self._logged) + len(self.undelivered)
+        return len(self._clients) + len(self.undelivered)
+
+    def _enter(self, blocked: BlockedClient, state: State) -> None:
+        blocked.state = state
+        if state is State.SERVED or state in IN_SEARCH:
+            blocked.deadline = self._batcher.now() + self._batcher.timeout_s
+            self.timed[blocked.number] = blocked
+        else:
+            self.timed.pop(blocked.number, None)
 
     # -- calls from clients
 
@@ -165,35 +125,35 @@ class BlockedClients:
         already waited on another shard, so it keeps waiting if its key now has another type.
         """
         self._number += 1
-        blocked = BlockedClient(client, self._number, arrived_ms, command, answer, on_queued)
-        if is_rerouted:
-            blocked.known = REROUTED
+        blocked = BlockedClient(
+            client, self._number, arrived_ms, command, answer, on_queued, REROUTED if is_rerouted else NEW
+        )
         self._clients[self._number] = blocked
         self._register(blocked)
         return blocked
 
     def give_up(self, blocked: BlockedClient, timeout_reply: Reply) -> None:
         """Times the client out. It gets `timeout_reply` unless it turns out to have been served."""
-        if not blocked.is_withdrawing:
-            blocked.timeout_reply = timeout_reply
+        if blocked.state in WANTS_DATA:
+            blocked.reply = timeout_reply
             self._withdraw(blocked)
 
     def leave(self, blocked: BlockedClient) -> None:
         """Withdraws a client that has disconnected."""
-        blocked.is_abandoned = True
-        if not blocked.is_withdrawing:
+        blocked.answer = None
+        if blocked.state in WANTS_DATA:
             self._withdraw(blocked)
 
     def pass_on(self, peek: BlockedClient) -> None:
         """Tells the leader that the client of a woken peek takes no more data. The leader's timer covers a failure."""
-        if peek.known >= 0:  # otherwise it has found data without being queued
+        if peek.registration is Registration.QUEUED:
             submit(self._batcher.write, Withdraw(self._node, peek.number, peek.known).encode(), None, peek.client)
 
     # -- requests to the leader
 
     def _register(self, blocked: BlockedClient) -> None:
-        if blocked.number not in self._clients:  # a leader that has forgotten serving it would pop again
-            self._release_logged(blocked.number)
+        if blocked.state in HAS_OUTCOME:  # a leader that has forgotten serving it would pop again
+            self.complete(blocked.number, blocked.reply)
             return
         changes, known = self._changes, self._known(blocked)
 
@@ -202,7 +162,7 @@ class BlockedClients:
 
         write, failed = self._batcher.write, partial(self._on_register_failed, blocked)
         args = Block(self._node, blocked.number, blocked.arrived_ms, known, blocked.command).encode()
-        if known < 0:  # only its reply shows whether it has popped at once, because the client was never queued
+        if blocked.registration is not Registration.QUEUED:  # only the reply shows whether it has popped at once
             self.undelivered.track_pop(
                 blocked.command, write, args, on_reply, blocked.client, on_failure=failed, on_overdue=failed
             )
@@ -228,41 +188,44 @@ class BlockedClients:
         `known` is the index up to which the registration declared the client unserved. `is_stale` means that the leader
         has changed or a connection has broken since, so the waiter may be lost.
         """
-        blocked.is_registering = False
+        is_first = known in (NEW, REROUTED)
+        if blocked.registration is Registration.PENDING:
+            blocked.registration = Registration.NOT_QUEUED
         if isinstance(reply, list) and reply[:1] == [WAITING]:
             _, blocked.known, *blocked.command = reply
-            if not blocked.is_withdrawing:
-                self.unresolved.pop(blocked.number, None)
-                if is_stale:
-                    self._register(blocked)
-                if known < 0 and blocked.on_queued is not None and blocked.number in self._clients:
-                    blocked.on_queued(reply[1])
-        elif known < 0 and blocked.number not in self._clients:  # the reply has come after the withdrawal
+            blocked.registration = Registration.QUEUED
+            if blocked.state is State.UNRESOLVED:
+                self._enter(blocked, State.WAITING)
+            if is_stale and blocked.state in (State.WAITING, State.SERVED):
+                self._register(blocked)
+            if is_first and blocked.on_queued is not None and blocked.state is State.WAITING:
+                blocked.on_queued(reply[1])
+        elif is_first and blocked.state in HAS_OUTCOME:  # the reply has come after the withdrawal
             self._undo_pop(blocked, reply)
-        elif reply != UNKNOWN:
+        elif reply != UNKNOWN or blocked.state is State.SERVED:
             self.complete(blocked.number, reply)
-        elif not blocked.is_withdrawing and not self._retry_from_log(blocked, known, self._register):
+        elif blocked.state in WANTS_DATA and not self._retry_from_log(blocked, known, self._register):
             self._start_search(blocked)
 
     def _on_register_failed(self, blocked: BlockedClient, error: RespError) -> None:
-        blocked.is_registering = False
-        if blocked.known < 0:
+        if blocked.registration is not Registration.QUEUED:
+            blocked.registration = Registration.NOT_QUEUED
             self._dismiss(blocked, error)
-        elif blocked.number in self._clients and not blocked.is_withdrawing:
+        elif blocked.state in WANTS_DATA:
             self._register(blocked)
 
     def _withdraw(self, blocked: BlockedClient) -> None:
-        if blocked.number not in self._clients:
+        if blocked.state in HAS_OUTCOME:
             return
-        self.unresolved.pop(blocked.number, None)
-        blocked.is_withdrawing, known = True, self._known(blocked)
+        self._enter(blocked, State.WITHDRAWING)
+        known = self._known(blocked)
         args = Withdraw(self._node, blocked.number, known).encode()
         on_reply = partial(self._on_withdrawn, blocked, known=known)
         submit(self._batcher.write, args, on_reply, blocked.client, partial(self._on_withdraw_failed, blocked))
 
     def _on_withdrawn(self, blocked: BlockedClient, reply: Any, known: int) -> None:
         if reply is None:
-            self.complete(blocked.number, blocked.timeout_reply)
+            self.complete(blocked.number, blocked.reply)
         elif reply != UNKNOWN:
             self.complete(blocked.number, reply[0])
         elif not self._retry_from_log(blocked, known, self._withdraw):
@@ -289,79 +252,86 @@ class BlockedClients:
             return
         if errors.is_admission_error(error) or error == outdated_routing():
             self._withdraw(blocked)  # the leader is alive, and will know whether the client was served
-            return
-        blocked.is_withdrawing = False
-        self._dismiss(blocked, errors.timeout())
+        elif blocked.state not in HAS_OUTCOME:
+            self._enter(blocked, State.WAITING)
+            self._dismiss(blocked, errors.timeout())
 
     def _dismiss(self, blocked: BlockedClient, error: RespError) -> None:
         """Fails the client with `error` because no leader is reachable or none knows whether it was served.
 
         The client is also withdrawn from the wait queues, because a leader may still queue it or may have served it.
         """
-        if blocked.number not in self._clients:
+        if blocked.state in HAS_OUTCOME:
             return
-        if not blocked.is_abandoned:
-            blocked.is_abandoned = True
-            blocked.answer(error)
-        if not blocked.is_withdrawing:
+        answer, blocked.answer = blocked.answer, None
+        if answer is not None:
+            answer(error)
+        if blocked.state in WANTS_DATA:
             self._withdraw(blocked)
 
     # -- unresolved clients
 
     def _start_search(self, blocked: BlockedClient) -> None:
-        if blocked.known < 0:  # there is no index from which to search
+        if blocked.registration is not Registration.QUEUED:  # there is no index from which to search
             self.complete(blocked.number, _maybe_served())
-        elif blocked.number in self._clients:
-            self.unresolved.setdefault(blocked.number, self._batcher.now() + self._batcher.timeout_s)
+        elif blocked.state is State.WAITING:
+            self._enter(blocked, State.UNRESOLVED)
+        elif blocked.state is State.WITHDRAWING:
+            self._enter(blocked, State.UNRESOLVED_WITHDRAWAL)
 
-    def unresolved_indexes(self) -> list[tuple[int, int]]:
+    def unresolved(self) -> list[tuple[int, int]]:
         """Returns the number of each unresolved client, and the log index up to which it was not served."""
-        return [(number, self._clients[number].known) for number in self.unresolved]
+        return [(each.number, each.known) for each in self.timed.values() if each.state in IN_SEARCH]
 
     def resume(self, number: int, index: int) -> None:
         """Repeats the registration or withdrawal of an unresolved client that was not served up to entry `index`."""
-        if number in self.unresolved and index > (blocked := self._clients[number]).known:
-            del self.unresolved[number]
-            blocked.known = index
-            (self._withdraw if blocked.is_withdrawing else self._register)(blocked)
+        blocked = self.timed.get(number)
+        if blocked is None or blocked.state not in IN_SEARCH or index <= blocked.known:
+            return
+        blocked.known = index
+        if blocked.state is State.UNRESOLVED:
+            self._enter(blocked, State.WAITING)
+            self._register(blocked)
+        else:
+            self._withdraw(blocked)
 
     def limit_search(self, number: int, deadline: float) -> None:
         """Ends the log search for an unresolved client at `deadline`, unless it ends earlier."""
-        if number in self.unresolved:
-            self.unresolved[number] = min(self.unresolved[number], deadline)
-
-    def fail_unresolved(self, now: float) -> None:
-        """Fails the unresolved clients whose deadline has passed."""
-        for blocked in [self._clients[number] for number, deadline in self.unresolved.items() if deadline <= now]:
-            if blocked.is_withdrawing:
-                self.complete(blocked.number, _maybe_served())
-            else:
-                self._dismiss(blocked, _maybe_served())
+        if (blocked := self.timed.get(number)) is not None and blocked.state in IN_SEARCH:
+            blocked.deadline = min(blocked.deadline, deadline)
 
     # -- outcomes
 
+    def expire(self, now: float) -> None:
+        """Ends the states whose deadline has passed."""
+        for blocked in [each for each in self.timed.values() if each.deadline <= now]:
+            if blocked.state is State.UNRESOLVED:
+                self._dismiss(blocked, _maybe_served())
+            elif blocked.state is State.UNRESOLVED_WITHDRAWAL:
+                self.complete(blocked.number, _maybe_served())
+            else:
+                self._release(blocked)
+
+    def _release(self, blocked: BlockedClient) -> None:
+        """Delivers a reply from the log without the leader's report, unless earlier commands may be in flight."""
+        if blocked.state is State.SERVED and blocked.registration is not Registration.PENDING:
+            self.complete(blocked.number, blocked.reply)
+
     def complete(self, number: int, reply: Reply) -> None:
         """Ends a client's command with `reply`. Only its first outcome counts, which may be a reply from the log."""
-        self._release_logged(number)
-        if (blocked := self._remove(number)) is not None:
-            self._deliver(blocked, reply)
-
-    def _release_logged(self, number: int) -> None:
-        if number in self._logged:
-            self._deliver(*self._logged.pop(number)[:2])
-
-    def _remove(self, number: int) -> BlockedClient | None:
-        self.unresolved.pop(number, None)
-        return self._clients.pop(number, None)
-
-    def _deliver(self, blocked: BlockedClient, reply: Reply) -> None:
-        if blocked.is_abandoned:
+        if (blocked := self._clients.pop(number, None)) is None:
+            return
+        if blocked.state is State.SERVED:
+            reply = blocked.reply
+        self._enter(blocked, State.DONE)
+        if blocked.answer is None:
             self._undo_pop(blocked, reply)
         else:
             blocked.answer(reply)
 
     def _undo_pop(self, blocked: BlockedClient, reply: Reply) -> None:
-        if isinstance(reply, RespError) and errors.is_outcome_unknown(reply) and blocked.known >= 0:
+        was_queued = blocked.registration is Registration.QUEUED
+        if was_queued and isinstance(reply, RespError) and errors.is_outcome_unknown(reply):
             log_undelivered(blocked.command, reply)
         words = command_of(blocked.command)[1]
         back = None if words[0] == PEEK_OP else undo_pop_command(words, reply)
@@ -413,18 +383,13 @@ class BlockedClients:
         machine.wait_queues.note(machine.applied, (origin.node, -origin.request), origin.replies)
         if origin.node != self._node or (replies := decode_replies(origin.replies, 1)) is None:
             return  # a reply too large for the log comes from the leader instead
-        if (blocked := self._remove(-origin.request)) is None:
+        if (blocked := self._clients.get(-origin.request)) is None or blocked.state is State.SERVED:
             return
-        if self._state.is_observed() or blocked.is_registering:
-            self._logged[blocked.number] = blocked, replies[0], self._batcher.now() + self._batcher.timeout_s
+        if self._state.is_observed() or blocked.registration is Registration.PENDING:
+            blocked.reply = replies[0]
+            self._enter(blocked, State.SERVED)
         else:
-            self._deliver(blocked, replies[0])
-
-    def deliver_logged(self, until: float) -> None:
-        """Delivers the replies from the log that await the leader's report, if their deadline is at most `until`."""
-        for blocked, _reply, deadline in list(self._logged.values()):
-            if deadline <= until and not blocked.is_registering:
-                self._release_logged(blocked.number)
+            self.complete(blocked.number, replies[0])
 
     def retry_restores(self) -> None:
         """Retries the pushes of `push_back` that were refused, such as with OOM or MISCONF. Call it periodically."""
@@ -436,17 +401,21 @@ class BlockedClients:
     def register_again(self) -> None:
         """Registers all waiting clients again, after a leader change or a broken connection to a peer."""
         self._changes += 1
-        self.deliver_logged(math.inf)
-        for blocked in [
-            blocked for blocked in self._clients.values() if blocked.known >= 0 and not blocked.is_withdrawing
-        ]:
+        for blocked in list(self.timed.values()):
+            self._release(blocked)
+        for blocked in self.waiting():
             self._register(blocked)
+
+    def waiting(self) -> list[BlockedClient]:
+        """Returns the clients that belong in the leader's wait queues."""
+        clients = self._clients.values()
+        return [each for each in clients if each.registration is Registration.QUEUED and each.state in WANTS_DATA]
 
     def confirm_unserved(self, numbers: list[int], index: int) -> None:
         """Records a former leader's report that the clients numbered `numbers` were not served up to entry `index`."""
         for number in numbers:
             blocked = self._clients.get(number)
-            if blocked is not None and blocked.known >= 0:
+            if blocked is not None and blocked.registration is Registration.QUEUED:
                 blocked.known = max(blocked.known, index)
 
     def keep_log_evidence(self) -> None:

@@ -125,13 +125,13 @@ class OutcomeClient:
 
     def tick(self, now: float) -> None:
         """Queries the replicas if an outcome is missing or the leader is silent. Call it a few times per second."""
-        if not (self._inflight.forwards or self._reads.asked or self._probe or self._blocked.unresolved):
+        if not (self._inflight.forwards or self._reads.asked or self._probe or self._blocked.timed):
             return
         self.query_lost_batches()
         queried = self._queried()
         is_stalled = now - self._checked_at >= STALL_CHECK_S and self._check_for_stall(queried, now)
         lacks_outcome = any(forward.depends_on_query or forward.term < self._term for forward in queried.values())
-        if is_stalled or lacks_outcome or self._blocked.unresolved:
+        if is_stalled or lacks_outcome or self._blocked.unresolved():
             self._query_replicas()
 
     def query_lost_batches(self) -> None:
@@ -169,7 +169,7 @@ class OutcomeClient:
 
     def _query(self) -> OutcomeQuery:
         batches = [(request, forward.term, forward.sent_after) for request, forward in self._queried().items()]
-        return OutcomeQuery(self._leadership.shard, batches, self._blocked.unresolved_indexes())
+        return OutcomeQuery(self._leadership.shard, batches, self._blocked.unresolved())
 
     def _query_replicas(self) -> None:
         query, leader = self._query(), self._leadership.leader()
@@ -183,7 +183,7 @@ class OutcomeClient:
             if forward.depends_on_query and (has_only_older or self._is_older_release(forward.leader)):
                 self._give_up_soon(forward)
         if has_only_older:
-            for number in self._blocked.unresolved:
+            for number, _ in self._blocked.unresolved():
                 self._blocked.limit_search(number, self._now())
         self._resolve(self._query_locally(query))
 

@@ -2,7 +2,7 @@
 
 A blocked client waits in BLPOP or a similar command, and is *served* when a log entry executes that command. It is
 identified by its `node` and a `number` that the node never reuses. `known` is the last log index up to which the sender
-knows that the client was not served, or negative if no leader has queued the client yet: -1, or `REROUTED`.
+knows that the client was not served, or negative if no leader has queued the client yet: `NEW` or `REROUTED`.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ A client that waits for keys of several shards sends each shard a `Block` with t
 thus learns when a key has data, and nothing is popped yet. After it has acted on that, it sends a `Withdraw`, so that
 the leader wakes the next client if data is left.
 """
+NEW: Final = -1
+"""The `known` of a client that has not waited before."""
 REROUTED: Final = -2
 """The `known` of a client that has waited on another shard, until a migration moved its key here."""
 DETACHED: Final = -1

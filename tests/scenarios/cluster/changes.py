@@ -22,8 +22,7 @@ def progress(sim: Sim, name: str = "a") -> ChangeStatus:
 
 def waiters(sim: Sim, name: str, shard: int) -> int:
     """Returns the number of the node's blocked clients that the shard's leader has queued."""
-    clients = sim.handle(name, shard).blocked._clients.values()
-    return sum(each.known >= 0 and not each.is_withdrawing for each in clients)
+    return len(sim.handle(name, shard).blocked.waiting())
 
 
 # --- replicas

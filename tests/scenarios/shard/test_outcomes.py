@@ -421,4 +421,4 @@ def test_the_log_shows_what_a_leader_has_forgotten_about_a_blocked_client(sim, e
         assert last_block(forwards).known >= index
         sim.call("a", "RPUSH jobs later")
         assert client.reply() == [b"jobs", b"later"]
-    assert not sim.handle("d").blocked.unresolved
+    assert not sim.handle("d").blocked.unresolved()
