@@ -1,10 +1,10 @@
 # Prometheus alert rules for respkv; docs/monitoring.md lists them. A cluster is identified by the labels `job` and, if
-# present, `namespace`. Prefix each runbook_url with the address at which you publish the docs.
+# present, `namespace` and `service`. Prefix each runbook_url with the address at which you publish the docs.
 groups:
   - name: respkv
     rules:
       - alert: RespkvNoMajority
-        expr: max by (job, namespace, shard) (respkv_shard_has_majority) == 0
+        expr: max by (job, namespace, service, shard) (respkv_shard_has_majority) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -13,8 +13,8 @@ groups:
 
       - alert: RespkvNoLeader
         expr: >-
-          max by (job, namespace, shard) (respkv_shard_has_majority) == 1
-          unless max by (job, namespace, shard) (respkv_shard_is_leader) == 1
+          max by (job, namespace, service, shard) (respkv_shard_has_majority) == 1
+          unless max by (job, namespace, service, shard) (respkv_shard_is_leader) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -22,14 +22,14 @@ groups:
           runbook_url: docs/recovery.md#lost-majority
 
       - alert: RespkvShardAwaitingOutcome
-        expr: max by (job, namespace, shard) (respkv_shard_prepared_seconds and respkv_shard_is_leader == 1) > 60
+        expr: max by (job, namespace, service, shard) (respkv_shard_prepared_seconds and respkv_shard_is_leader == 1) > 60
         labels: {severity: critical}
         annotations:
           summary: Shard {{ $labels.shard }} accepts no writes until shard 0 reports the outcome of a transaction.
           runbook_url: docs/troubleshooting.md#a-shard-awaits-an-outcome
 
       - alert: RespkvReplicasDiffer
-        expr: max by (job, namespace, shard) (respkv_replica_mismatch) == 1
+        expr: max by (job, namespace, service, shard) (respkv_replica_mismatch) == 1
         labels: {severity: critical}
         annotations:
           summary: The replicas of shard {{ $labels.shard }} hold different data.
@@ -44,7 +44,7 @@ groups:
           runbook_url: docs/recovery.md#corrupt-files
 
       - alert: RespkvWritesRejected
-        expr: max by (job, namespace, shard) (respkv_shard_rejects_writes and respkv_shard_is_leader == 1) == 1
+        expr: max by (job, namespace, service, shard) (respkv_shard_rejects_writes and respkv_shard_is_leader == 1) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -62,7 +62,7 @@ groups:
           runbook_url: docs/operations.md#full-disk
 
       - alert: RespkvUnreachable
-        expr: max by (job, namespace) (up{job="respkv"}) == 0 or absent(up{job="respkv"})
+        expr: max by (job, namespace, service) (up{job="respkv"}) == 0 or absent(up{job="respkv"})
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -112,7 +112,7 @@ groups:
           runbook_url: docs/monitoring.md#reads-that-hang
 
       - alert: RespkvNodeDown
-        expr: min by (job, namespace, member) (respkv_member_up) == 0
+        expr: min by (job, namespace, service, member) (respkv_member_up) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -121,8 +121,8 @@ groups:
 
       - alert: RespkvReplicaLagging
         expr: >-
-          max by (job, namespace, shard) (respkv_shard_lag_entries) > 1000
-          unless min by (job, namespace, shard) (respkv_shard_voters_up - respkv_shard_voters) < 0
+          max by (job, namespace, service, shard) (respkv_shard_lag_entries) > 1000
+          unless min by (job, namespace, service, shard) (respkv_shard_voters_up - respkv_shard_voters) < 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -130,7 +130,7 @@ groups:
           runbook_url: docs/operations.md#a-replica-lags
 
       - alert: RespkvReplicaNotVoting
-        expr: respkv_shard_is_learner == 1 unless on (job, namespace) respkv_change_running == 1
+        expr: respkv_shard_is_learner == 1 unless on (job, namespace, service) respkv_change_running == 1
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -146,8 +146,8 @@ groups:
 
       - alert: RespkvReplicasNotCompared
         expr: >-
-          time() - max by (job, namespace, shard) (respkv_replica_compared_timestamp_seconds) > 2 * 86400
-          and max by (job, namespace, shard) (respkv_shard_voters) > 1
+          time() - max by (job, namespace, service, shard) (respkv_replica_compared_timestamp_seconds) > 2 * 86400
+          and max by (job, namespace, service, shard) (respkv_shard_voters) > 1
         for: 6h
         labels: {severity: warning}
         annotations:
@@ -163,7 +163,7 @@ groups:
           runbook_url: docs/troubleshooting.md#overload
 
       - alert: RespkvChangeStuck
-        expr: max by (job, namespace) (changes(respkv_change_progress_ratio[15m]) and respkv_change_running == 1) == 0
+        expr: max by (job, namespace, service) (changes(respkv_change_progress_ratio[15m]) and respkv_change_running == 1) == 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -173,8 +173,8 @@ groups:
       # The newest point of any node counts. If no node knows one, the longest wait for one does.
       - alert: RespkvBackupStale
         expr: >-
-          (min by (job, namespace) (respkv_backup_restorable_age_seconds and respkv_backup_restorable_timestamp_seconds > 0)
-          or max by (job, namespace) (respkv_backup_restorable_age_seconds)) > 60
+          (min by (job, namespace, service) (respkv_backup_restorable_age_seconds and respkv_backup_restorable_timestamp_seconds > 0)
+          or max by (job, namespace, service) (respkv_backup_restorable_age_seconds)) > 60
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -182,7 +182,7 @@ groups:
           runbook_url: docs/monitoring.md#backup-age
 
       - alert: RespkvBackupFailing
-        expr: max by (job, namespace) (respkv_backup_failing and respkv_backup_restorable_age_seconds <= 60) == 1
+        expr: max by (job, namespace, service) (respkv_backup_failing and respkv_backup_restorable_age_seconds <= 60) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -210,7 +210,7 @@ groups:
           runbook_url: docs/security.md#rotate-certificates
 
       - alert: RespkvUpgradeUnfinished
-        expr: max by (job, namespace) (respkv_cluster_upgrade_due) == 1
+        expr: max by (job, namespace, service) (respkv_cluster_upgrade_due) == 1
         for: 7d
         labels: {severity: info}
         annotations:

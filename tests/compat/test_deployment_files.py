@@ -283,6 +283,16 @@ def test_exactly_the_expected_alerts_fire(name: str, rules: list[dict[str, Any]]
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_a_healthy_release_hides_no_alert_of_another_in_its_namespace(tmp_path: Path) -> None:
+    test = unit_test("majority lost", {"NoMajority": "critical"})
+    for each in unit_test("healthy", {})["input_series"]:
+        test["input_series"].append(each | {"series": each["series"].replace("{", '{service="other",')})
+    (tmp_path / "tests.yml").write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": [test]}))
+    done = run_tool("promtool", "test", "rules", tmp_path / "tests.yml")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert not re.search(r"\(job, namespace(?!, service)", ALERTS.read_text())
+
+
 def test_every_alert_is_tested_and_documented_and_links_to_a_runbook(rules: list[dict[str, Any]]) -> None:
     names = {rule["alert"] for rule in rules}
     assert names == {f"Respkv{alert}" for _, _, alerts in SITUATIONS.values() for alert in alerts}
