@@ -308,6 +308,18 @@ def test_no_query_matches_the_process_metrics_of_other_jobs(file: Path) -> None:
     assert re.findall(r'process_\w+\b(?!\{job=\\?"respkv\\?")', file.read_text()) == []
 
 
+def test_the_dashboard_shows_one_cluster_at_a_time(tmp_path: Path) -> None:
+    dashboard = json.loads((ROOT / "conf/grafana.json").read_text())
+    assert {"namespace", "service"} <= {variable["name"] for variable in dashboard["templating"]["list"]}
+    queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", [])]
+    for metric, labels in re.findall(r"\b(up\b|respkv_\w+|process_\w+)(\{.*?\})?", " ".join(queries)):
+        assert 'namespace="$namespace", service="$service"' in labels, metric
+    records = [{"record": f"query{number}", "expr": query} for number, query in enumerate(queries)]
+    (tmp_path / "rules.yml").write_text(json.dumps({"groups": [{"name": "dashboard", "rules": records}]}))
+    done = run_tool("promtool", "check", "rules", tmp_path / "rules.yml")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tests(tmp_path: Path) -> None:
     assumed = {
         (f"respkv_{series.partition('{')[0]}", frozenset(re.findall(r'(\w+)="', series)) - {"instance"})
