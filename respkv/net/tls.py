@@ -89,7 +89,6 @@ class Contexts(NamedTuple):
     Attributes:
         options, stamp: identify the options and files that they were built from.
         validity: that of the loaded certificates, by role.
-        peer_problem: why a peer with the same CAs would have rejected the certificate when it was loaded, or "".
     """
 
     options: tuple[object, ...]
@@ -97,15 +96,14 @@ class Contexts(NamedTuple):
     clients: ssl.SSLContext | None
     peers: PeerTls
     validity: dict[str, Validity]
-    peer_problem: str
 
 
 def load(config: Config) -> Contexts:
     """Builds the contexts that `config` requires. Raises ConfigError."""
-    before = stamp(config)
+    before = stamp(config)  # taken first, so that a change during the load causes another one
     clients = for_clients(config) if config.tls_port or config.tls_cluster_port else None
     peers = peer_contexts(config)
-    return Contexts(options_of(config), before, clients, peers, _validity(config), _peer_problem(peers))
+    return Contexts(options_of(config), before, clients, peers, _validity(config))
 
 
 def reload(config: Config) -> Contexts:
@@ -144,8 +142,11 @@ def _validity(config: Config) -> dict[str, Validity]:
     return validity_by_role(read("tls-cert-file"), read("tls-ca-cert-file") + read("tls-ca-cert-dir"))
 
 
-def _peer_problem(peers: PeerTls) -> str:
-    """Runs a handshake between the two contexts in memory. It reveals a chain or bundle that lacks a certificate."""
+def peer_problem(peers: PeerTls) -> str:
+    """Returns why a peer with the same CAs would reject the certificate now, or "".
+
+    It runs a handshake in memory, which also reveals a chain or bundle that lacks a certificate.
+    """
     if peers.dials is None or peers.listens is None:
         return ""
     sent, received = ssl.MemoryBIO(), ssl.MemoryBIO()

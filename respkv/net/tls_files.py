@@ -27,18 +27,19 @@ def files_at(path: Path) -> list[Path]:
 
 
 def reload_problem(path: Path) -> str:
-    """Returns why a file or CA directory must not be reloaded now, or "".
+    """Returns why `path` must not be reloaded now, or "".
 
     OpenSSL would wait forever for a pipe, and accepts a bundle that ends within the first line of a certificate.
     """
     try:
-        for file in files_at(path):
-            if file.exists() and not file.is_file():
-                return f"{file} is not a regular file"
-            data = file.read_bytes().strip()
-            last_line = data.rpartition(b"\n")[2]
-            if data.rfind(b"-----BEGIN ") > data.rfind(b"-----END ") or b"-----BEGIN".startswith(last_line):
-                return f"{file} is incomplete"
+        if path.is_dir():  # OpenSSL reads its files only during handshakes, and skips unusable ones
+            return ""
+        if path.exists() and not path.is_file():
+            return f"{path} is not a regular file"
+        data = path.read_bytes().strip()
     except OSError as error:
         return f"{path}: {error.strerror}"
+    last_line = data.rpartition(b"\n")[2]
+    if data.rfind(b"-----BEGIN ") > data.rfind(b"-----END ") or b"-----BEGIN".startswith(last_line):
+        return f"{path} is incomplete"
     return ""

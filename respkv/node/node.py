@@ -35,6 +35,7 @@ from respkv.net import tls
 from respkv.node import engines, journal_sync, redis_files, standalone, startup
 from respkv.node.alerts import CredentialsLog
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, DataDirectory, Environment, NodeCore
+from respkv.node.credential_reload import CertificateReloader, SecretReloader
 from respkv.node.directory_watch import DirectoryWatch
 from respkv.node.heap import free_closed_engines, free_unused_documents
 from respkv.node.identity import manifest
@@ -43,7 +44,6 @@ from respkv.node.listeners import ClientListeners
 from respkv.node.own_address import with_routed_addresses
 from respkv.node.recovery.start import prepare_directory
 from respkv.node.reset_users import ResetRequests
-from respkv.node.secret_reload import CertificateReloader, SecretReloader
 from respkv.node.start_progress import StartProgress
 from respkv.peers.peers import Peers
 from respkv.peers.service import TICK_S

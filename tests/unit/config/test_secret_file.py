@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from respkv.cli.credentials import masked
 from respkv.config import Config, ConfigError, Live, load
-from respkv.node.secret_reload import SecretReloader
+from respkv.node.credential_reload import SecretReloader
 from respkv.server import preflight
 
 

@@ -8,6 +8,7 @@ import ssl
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,8 @@ from structlog.testing import capture_logs
 from respkv.admin.client import Address
 from respkv.config import Live, load
 from respkv.net import tls
-from respkv.node import secret_reload
+from respkv.node import credential_reload
+from tests.support.cluster import wait_until
 
 CERT, KEY, CA = FILES = Path("cert"), Path("key"), Path("ca")
 RENEWED = ["certificates_renewed"]
@@ -48,7 +50,7 @@ class Node:
         flags = {"tls-port": "7000", "tls-cert-file": "cert", "tls-key-file": "key", "tls-ca-cert-file": "ca"}
         self.live = Live(load(environ={}, flags=flags | {"tls-cluster": "yes"}))
         self.used: list[tls.Contexts] = []
-        self.reloader = secret_reload.CertificateReloader(self.live, self.used.append)
+        self.reloader = credential_reload.CertificateReloader(self.live, self.used.append)
         self.runner = runner
 
     def poll(self, times: int = 4) -> list[str]:
@@ -148,6 +150,23 @@ def test_files_that_peers_would_reject_are_loaded_only_by_force(node: Node, file
     assert node.poll(1) == RENEWED
 
 
+def test_a_certificate_that_has_expired_is_replaced_even_by_one_that_peers_would_reject(node: Node) -> None:
+    leaf = ROOT.issue_cert("localhost", not_after=datetime.now(UTC) + timedelta(seconds=1.5))
+    write({CERT: leaf.cert_chain_pems[0].bytes(), KEY: leaf.private_key_pem.bytes()})
+    node.reloader.force()
+    assert node.poll(1) == RENEWED
+    write(issued(trustme.CA()) | {CA: ROOT.cert_pem.bytes()})
+    wait_until(lambda: RENEWED[0] in node.poll(), "the old certificate expires and is replaced")
+
+
+def test_an_unusable_file_in_the_ca_directory_does_not_prevent_a_renewal(node: Node) -> None:
+    Path("trusted").mkdir()
+    Path("trusted/0123abcd.0").touch()
+    node.live.set({"tls-ca-cert-dir": "trusted"})
+    write(issued())
+    assert node.poll() == RENEWED
+
+
 def test_a_new_file_in_the_ca_directory_is_noticed(node: Node) -> None:
     Path("trusted").mkdir()
     node.live.set({"tls-ca-cert-dir": "trusted"})
@@ -161,7 +180,7 @@ def test_a_hung_read_neither_blocks_the_loop_nor_undoes_a_config_set(
 ) -> None:
     responds = threading.Event()
     monkeypatch.setattr(tls, "reload", lambda config: responds.wait(60) and tls.load(config))
-    monkeypatch.setattr(secret_reload, "HUNG_S", 0)
+    monkeypatch.setattr(credential_reload, "HUNG_S", 0)
 
     async def scenario() -> None:
         node.reloader.force()

@@ -128,7 +128,8 @@ class CertificateReloader(Reloader):
 
     def __init__(self, live: Live, use: Callable[[tls.Contexts], None]) -> None:
         super().__init__(live, "tls-cert-file")
-        self.contexts = self._checked = tls.load(live.config)
+        self.contexts = tls.load(live.config)
+        self._staged = self.contexts  # loaded for a CONFIG SET, which another guard may still reject
         self._use = use
         self._last_stamp = self.contexts.stamp
         self._is_forced = False
@@ -143,11 +144,11 @@ class CertificateReloader(Reloader):
     def _check_config(self, config: Config) -> None:
         """Loads the files on the event loop, because CONFIG SET must reply whether they are usable."""
         if tls.options_of(config) != self.contexts.options:
-            self._checked = tls.load(config)
+            self._staged = tls.load(config)
 
     def _on_config_change(self, config: Config) -> None:
         if tls.options_of(config) != self.contexts.options:
-            self._install(self._checked)
+            self._install(self._staged)
 
     async def _reload(self) -> None:
         config, old = self._live.config, self.contexts
@@ -156,12 +157,12 @@ class CertificateReloader(Reloader):
             return
         previous, self._last_stamp = self._last_stamp, await self._in_thread(lambda: tls.stamp(config))
         if is_forced:
-            self._problem = ""
+            self._problem = ""  # every SIGHUP logs its result
         elif self._last_stamp == old.stamp or self._last_stamp != previous:
             return
         new = await self._in_thread(lambda: tls.reload(config))
-        if new.peer_problem and not old.peer_problem and not is_forced:
-            raise ConfigError(self._option, f"{new.peer_problem}; to use it nevertheless, send SIGHUP")
+        if not is_forced:
+            await self._in_thread(lambda: _check_peers_accept(new, old))
         if self.contexts is old:  # otherwise CONFIG SET has installed newer ones
             self._install(new)
 
@@ -173,3 +174,9 @@ class CertificateReloader(Reloader):
 
     def _log_problem(self, option: str, reason: str) -> None:
         log.warning("certificates_not_renewed", option=option, reason=reason)
+
+
+def _check_peers_accept(new: tls.Contexts, old: tls.Contexts) -> None:
+    """Raises ConfigError if peers would accept only `old`. Once that has expired, `new` may at least serve clients."""
+    if (problem := tls.peer_problem(new.peers)) and not tls.peer_problem(old.peers):
+        raise ConfigError("tls-cert-file", f"{problem}; to use it nevertheless, send SIGHUP")
