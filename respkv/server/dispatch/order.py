@@ -37,7 +37,7 @@ class Kind(IntEnum):
     MESSAGE = auto()  # PUBLISH and SPUBLISH
     SUBSCRIBER_MESSAGE = auto()
     SUBSCRIPTION = auto()
-    AFTER_MESSAGES = auto()  # any other command without a shard that concerns messages, or may block
+    SERVER_QUERY = auto()  # such as PUBSUB and SYNC: it uses no shard, but concerns messages or scripts, or may block
     SCRIPT = auto()
     TENTATIVE_SCRIPT = auto()  # planned for one of several shards
     PUBLISHING_SCRIPT = auto()  # in the cluster view, and while some node has subscribers
@@ -70,7 +70,7 @@ class Order:
             Kind.MESSAGE: (),  # it is deferred instead, because a pause would cost one commit per message
             Kind.SUBSCRIBER_MESSAGE: (must_defer_message,),  # its own message precedes the reply
             Kind.SUBSCRIPTION: (_messages, _writes),
-            Kind.AFTER_MESSAGES: (_messages,),
+            Kind.SERVER_QUERY: (_messages,),
             Kind.SCRIPT: (_messages, self._ordered_commands),
             Kind.TENTATIVE_SCRIPT: (_messages, _other_shards, _slower_commands, _reads_of_batch),
             Kind.PUBLISHING_SCRIPT: (_messages, _other_shards),
@@ -145,7 +145,7 @@ def _declared_kind(spec: Spec) -> Kind:
         return Kind.WAIT if routing.may_block else Kind.MESSAGE
     if spec.group == "pubsub" and routing.runs_while_subscribed:
         return Kind.SUBSCRIPTION
-    return Kind.AFTER_MESSAGES if spec.group == "pubsub" or routing.may_block or routing.uses_scripts else Kind.LOCAL
+    return Kind.SERVER_QUERY if spec.group == "pubsub" or routing.may_block or routing.uses_scripts else Kind.LOCAL
 
 
 # -- what is in flight
@@ -184,7 +184,8 @@ def _slower_commands(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
     """
     for entry in batch.connection.reply_queue:
         if entry.pending:
-            assert isinstance(entry, PipelineBatch | CrossClientBatch)
+            if not isinstance(entry, PipelineBatch | CrossClientBatch):
+                return True
             for args in entry.commands[: len(entry.replies)]:
                 if (spec := find(args[0])) is None or not spec.is_write or spec.routing.uses_scripts:
                     return True

@@ -135,7 +135,7 @@ class BlockedClients:
     def give_up(self, blocked: BlockedClient, timeout_reply: Reply) -> None:
         """Times the client out. It gets `timeout_reply` unless it turns out to have been served."""
         if blocked.state in WANTS_DATA:
-            blocked.reply = timeout_reply
+            blocked.timeout_reply = timeout_reply
             self._withdraw(blocked)
 
     def leave(self, blocked: BlockedClient) -> None:
@@ -153,7 +153,7 @@ class BlockedClients:
 
     def _register(self, blocked: BlockedClient) -> None:
         if blocked.state in HAS_OUTCOME:  # a leader that has forgotten serving it would pop again
-            self.complete(blocked.number, blocked.reply)
+            self.complete(blocked.number, blocked.logged_reply)
             return
         changes, known = self._changes, self._known(blocked)
 
@@ -202,7 +202,9 @@ class BlockedClients:
                 blocked.on_queued(reply[1])
         elif is_first and blocked.state in HAS_OUTCOME:  # the reply has come after the withdrawal
             self._undo_pop(blocked, reply)
-        elif reply != UNKNOWN or blocked.state is State.SERVED:
+        elif blocked.state is State.SERVED:
+            self._release(blocked)
+        elif reply != UNKNOWN:
             self.complete(blocked.number, reply)
         elif blocked.state in WANTS_DATA and not self._retry_from_log(blocked, known, self._register):
             self._start_search(blocked)
@@ -225,7 +227,7 @@ class BlockedClients:
 
     def _on_withdrawn(self, blocked: BlockedClient, reply: Any, known: int) -> None:
         if reply is None:
-            self.complete(blocked.number, blocked.reply)
+            self.complete(blocked.number, blocked.timeout_reply)
         elif reply != UNKNOWN:
             self.complete(blocked.number, reply[0])
         elif not self._retry_from_log(blocked, known, self._withdraw):
@@ -253,8 +255,8 @@ class BlockedClients:
         if errors.is_admission_error(error) or error == outdated_routing():
             self._withdraw(blocked)  # the leader is alive, and will know whether the client was served
         elif blocked.state not in HAS_OUTCOME:
-            self._enter(blocked, State.WAITING)
             self._dismiss(blocked, errors.timeout())
+            self._withdraw(blocked)
 
     def _dismiss(self, blocked: BlockedClient, error: RespError) -> None:
         """Fails the client with `error` because no leader is reachable or none knows whether it was served.
@@ -315,14 +317,14 @@ class BlockedClients:
     def _release(self, blocked: BlockedClient) -> None:
         """Delivers a reply from the log without the leader's report, unless earlier commands may be in flight."""
         if blocked.state is State.SERVED and blocked.registration is not Registration.PENDING:
-            self.complete(blocked.number, blocked.reply)
+            self.complete(blocked.number, blocked.logged_reply)
 
     def complete(self, number: int, reply: Reply) -> None:
         """Ends a client's command with `reply`. Only its first outcome counts, which may be a reply from the log."""
         if (blocked := self._clients.pop(number, None)) is None:
             return
         if blocked.state is State.SERVED:
-            reply = blocked.reply
+            reply = blocked.logged_reply
         self._enter(blocked, State.DONE)
         if blocked.answer is None:
             self._undo_pop(blocked, reply)
@@ -386,7 +388,7 @@ class BlockedClients:
         if (blocked := self._clients.get(-origin.request)) is None or blocked.state is State.SERVED:
             return
         if self._state.is_observed() or blocked.registration is Registration.PENDING:
-            blocked.reply = replies[0]
+            blocked.logged_reply = replies[0]
             self._enter(blocked, State.SERVED)
         else:
             self.complete(blocked.number, replies[0])

@@ -51,7 +51,8 @@ class BlockedClient:
         answer: gets its reply, once. It is None if the client has disconnected or has received an error.
         on_queued: gets the log index after which its first registration found no data.
         known: see `respkv.shard.protocol.blocking`.
-        reply: while it withdraws, the reply to its timeout; in SERVED, the reply from the log.
+        timeout_reply: what it gets if its withdrawal shows that it was not served.
+        logged_reply: its reply in the state SERVED.
         deadline: when its log search or the state SERVED ends.
     """
 
@@ -64,5 +65,6 @@ class BlockedClient:
     known: int
     state: State = State.WAITING
     registration: Registration = Registration.PENDING
-    reply: Reply = None
+    timeout_reply: Reply = None
+    logged_reply: Reply = None
     deadline: float = 0.0

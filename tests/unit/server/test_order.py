@@ -25,7 +25,7 @@ WAITS_FOR = {
     Kind.MESSAGE: "",
     Kind.SUBSCRIBER_MESSAGE: "write script elsewhere read",
     Kind.SUBSCRIPTION: "write script elsewhere message",
-    Kind.AFTER_MESSAGES: "message",
+    Kind.SERVER_QUERY: "message",
     Kind.SCRIPT: "message",
     Kind.TENTATIVE_SCRIPT: "script elsewhere read message",
     Kind.PUBLISHING_SCRIPT: "elsewhere read message",

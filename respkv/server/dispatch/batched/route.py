@@ -424,7 +424,7 @@ class BatchedRoute:
         if batch.size >= self._large_bytes and not is_plain:
             return False
         indexes = self._by_shard(keys)
-        if len(indexes) > 1 and self._order.is_ordered(session):
+        if len(indexes) > 1 and self._order.is_ordered(session):  # the planner takes one shard at a time
             return False
         if connection.reply_queue and self._order.must_wait(Kind.DATA, batch, next(iter(indexes))):
             return False
