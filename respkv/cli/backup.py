@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 from pathlib import Path
 from threading import Event, Thread
 from typing import Final
@@ -22,6 +21,7 @@ from respkv.cli.output import print_error, say
 from respkv.cli.status import address_of
 from respkv.config import ConfigError, parsing
 from respkv.printable import counted
+from respkv.system import signals
 
 _FORGET_TIMEOUT_S: Final = 30.0
 
@@ -60,8 +60,7 @@ def run_archiver(destination: str, url: str, schedule: Schedule, log_format: str
         print_error(error)
         return 1
     log.setup("info", log_format)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: Thread(target=stop.set).start())  # this thread may hold the event's lock
+    signals.handle(signals.SHUTDOWN, lambda _: Thread(target=stop.set).start())  # this thread may hold the event's lock
     status = 0
     try:
         archiver.run()

@@ -22,9 +22,10 @@ from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.backup.tail import POLL_S, Discontinued, archive_id
 from respkv.admin.backup.times import format_time, format_with_age, parse_time_us
 from respkv.cli.backup import destination_of
-from respkv.cli.output import exit_on_signals, warn
+from respkv.cli.output import warn
 from respkv.cli.restore import FAILURES, failed_with_periods
 from respkv.config import ConfigError, parsing
+from respkv.system import signals
 from respkv.system.clock import SYSTEM_CLOCK
 
 _NEVER_US: Final = 1 << 62
@@ -74,8 +75,8 @@ class Request:
         return cls(since_us, until_us, cursor, timeline, follows, with_progress)
 
 
+@signals.exit_on_termination()
 def run(destination: str, request: Request, scope: RestoreScope) -> int:
-    exit_on_signals()
     try:
         catalog, end_us = Catalog(Archive(destination_of(destination))), request.until_us
         if not request.follows:

@@ -1,9 +1,8 @@
-"""Helpers for the command line: path arguments, error messages, signals, prompts, tables and progress bars."""
+"""Helpers for the command line: path arguments, error messages, prompts, tables and progress bars."""
 
 from __future__ import annotations
 
 import re
-import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -89,13 +88,6 @@ def failed(error: Exception) -> int:
         text = with_login_hint(text)
     print_error(text)
     return 1
-
-
-def exit_on_signals() -> None:
-    """Makes SIGTERM and SIGHUP unwind the stack as Ctrl-C does, so that temporary files are removed."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:  # `nohup` ignores SIGHUP
-            signal.signal(number, lambda number, _: sys.exit(128 + number))
 
 
 def refuse(reason: object) -> int:

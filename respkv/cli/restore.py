@@ -31,12 +31,13 @@ from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users
 from respkv.cli.backup import destination_of
 from respkv.cli.backup_list import describe_periods, report_bad_objects
-from respkv.cli.output import exit_on_signals, failed, print_error, progress, say, warn
+from respkv.cli.output import failed, print_error, progress, say, warn
 from respkv.cli.status import human_bytes
 from respkv.cli.transfer import Import, reporting_incomplete, target_address
 from respkv.config import ConfigError, parsing
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.printable import counted, printable
+from respkv.system import signals
 from respkv.system.clock import SYSTEM_CLOCK
 from respkv.tunables import Tunables
 
@@ -75,12 +76,12 @@ def selection_of(
     return RestoreScope(database, None if match is None else os.fsencode(match), with_functions, with_users)
 
 
+@signals.exit_on_termination()
 def run_to_file(request: Request, path: Path, *, replaces: bool) -> int:
     if path.exists() and not path.is_file():
         raise ConfigError("--to", f"{path} already exists and is not a regular file")
     if path.exists() and not replaces:
         raise ConfigError("--to", f"{path} already exists; --replace replaces it once the restore is complete")
-    exit_on_signals()
     try:
         catalog, point = _choose(request)
         with creating(path, warn, replaces=replaces, is_private=True) as output:
@@ -91,11 +92,11 @@ def run_to_file(request: Request, path: Path, *, replaces: bool) -> int:
     return 0
 
 
+@signals.exit_on_termination()
 def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing: bool) -> int:
     scope, allows_existing = request.scope, replaces or keeps_existing
     address = target_address(url, scope.database)
     tunables = Tunables.from_environment()
-    exit_on_signals()
     try:
         check_target(address, scope, Contents(), allows_existing=True)
         refuse_standby(address, "restore", warn)
@@ -213,8 +214,8 @@ def failed_with_periods(error: Exception) -> int:
     return 1
 
 
+@signals.exit_on_termination()
 def run_verify(destination: str) -> int:
-    exit_on_signals()
     try:
         archive = Archive(destination_of(destination))
         with progress(f"checking {archive.destination}") as on_progress:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from itertools import cycle
 
 from respkv import log
@@ -17,22 +16,22 @@ from respkv.admin.standby.position import StandbyError
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.admin.transfer.target.connection import nodes_of
 from respkv.cli.backup import destination_of
-from respkv.cli.output import exit_on_signals
 from respkv.cli.restore import FAILURES, Request, failed_with_periods
 from respkv.cli.transfer import target_address
 from respkv.config import ConfigError
 from respkv.server.metrics.prometheus import Metrics, serve
+from respkv.system import signals
 
 
+@signals.exit_on_termination()
 def run(
     request: Request, url: str, metrics_bind: str, metrics_port: int | None, log_format: str, *, resyncs: bool
 ) -> int:
     if metrics_port is not None and metrics_port not in range(1, 65536):
         raise ConfigError("--metrics-port", "must be between 1 and 65535")
-    scope, signals = request.scope, list[int]()
+    scope, received = request.scope, list[int]()
     address = target_address(url, scope.database)
     log.setup("info", log_format)
-    exit_on_signals()
     try:
         catalog = Catalog(Archive(destination_of(request.destination)))
         check_standby(address, scope, {each.history for each in catalog.periods()})
@@ -44,7 +43,7 @@ def run(
             scope,
             connect=lambda: Pipeline(next(nodes)),
             check_empty=lambda: check_empty(address, scope),
-            is_stopping=lambda: bool(signals),
+            is_stopping=lambda: bool(received),
             query_nodes=lambda: _query_nodes(addresses),
             resyncs=resyncs,
         )
@@ -52,9 +51,8 @@ def run(
             metrics = Metrics()
             metrics.register("standby_lag_seconds", "Age of the point that the standby has", lambda: follower.lag_s)
             _serve_metrics(metrics, metrics_bind, metrics_port)
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda number, _: signals.append(number))
-        follower.run()
+        with signals.handle(signals.SHUTDOWN, received.append):
+            follower.run()
     except (StandbyError, *FAILURES) as error:
         return failed_with_periods(error)
     return 0

@@ -26,7 +26,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from pathlib import Path
-from types import FrameType
 from typing import Final, Protocol
 
 from respkv import health
@@ -43,16 +42,14 @@ from respkv.control.status import ClusterStatus
 from respkv.log import FILE_MODE
 from respkv.node.startup import changed_map
 from respkv.printable import counted, printable
-from respkv.system import launch
+from respkv.system import launch, signals
 from respkv.system.clock import SYSTEM_CLOCK, Clock
-from respkv.system.signals import WITHOUT_EFFECT
 from respkv.tunables import Tunables
 
 POLL_S: Final = 0.5
 READY_WARNING_S: Final = 15.0
 LOG_FILE: Final = "respkv.log"
 _LOG_TAIL_BYTES: Final = 64 << 10
-SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
 class Child(Protocol):
@@ -209,7 +206,7 @@ class Supervisor:
         self._removed = set(removed)
         self._leaders: dict[int, str | None] = {}
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # unlike an event, safe in a signal handler
-        self._signals = 0
+        self._signals: list[int] = []
         self._ready = False
         self._warned = False
         self._started = self._now()
@@ -219,27 +216,23 @@ class Supervisor:
 
         Returns 1 if a node had to be killed or every node that is still a member has exited, otherwise 0.
         """
-        handlers = dict.fromkeys(WITHOUT_EFFECT, signal.SIG_IGN) | dict.fromkeys(SIGNALS, self._on_signal)
-        if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # started with nohup
-            del handlers[signal.SIGHUP]
-        old = {number: signal.signal(number, handler) for number, handler in handlers.items()}
-        try:
-            self._forget_removed()
-            for process in self._processes:
-                if process.name not in self._removed:
-                    self._start(process)
-            if self._watch():
-                return self._shut_down()
-            say(
-                "no node is running" if self._processes else "all nodes in this directory were removed from the cluster"
-            )
-            return 1 if self._processes else 0
-        except BaseException:
-            self._shut_down()
-            raise
-        finally:
-            for number, handler in old.items():
-                signal.signal(number, handler)
+        stopping = (*signals.SHUTDOWN, signal.SIGQUIT, *signals.unless_ignored(signal.SIGHUP))
+        with signals.handle(signals.WITHOUT_EFFECT, None), signals.handle(stopping, self._on_signal):
+            try:
+                return self._supervise()
+            except BaseException:
+                self._shut_down()
+                raise
+
+    def _supervise(self) -> int:
+        self._forget_removed()
+        for process in self._processes:
+            if process.name not in self._removed:
+                self._start(process)
+        if self._watch():
+            return self._shut_down()
+        say("no node is running" if self._processes else "all nodes in this directory were removed from the cluster")
+        return 1 if self._processes else 0
 
     def _watch(self) -> bool:
         """Polls the nodes until a signal arrives. Returns False if every node has exited."""
@@ -255,8 +248,8 @@ class Supervisor:
         """Whether any node is left to supervise."""
         return any(_alive(process) for process in self._processes)
 
-    def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
-        self._signals += 1
+    def _on_signal(self, number: int) -> None:
+        self._signals.append(number)
         self._wake.put(None)
 
     def _start(self, process: Process) -> None:
@@ -419,7 +412,10 @@ class Supervisor:
         return bool(running) and all(process.up for process in running) and not self._leaderless_shards()
 
     def _shut_down(self) -> int:
-        """Sends SIGTERM to the nodes started here, then SIGKILL after `supervisor_stop_s` or on a second signal."""
+        """Sends SIGTERM to the nodes started here, then SIGKILL after `supervisor_stop_s` or on another signal.
+
+        A repeated SIGTERM has no effect: a parent such as make passes on the one that its process group has received.
+        """
         children = [(process, process.child) for process in self._processes if process.child is not None]
         for process in self._processes:
             if process.child is None and process.up:
@@ -429,8 +425,8 @@ class Supervisor:
         for _, child in children:
             child.send_signal(signal.SIGTERM)
         deadline = self._now() + self._stop_s
-        before = self._signals
-        while self._now() < deadline and self._signals == before:
+        before = len(self._signals)
+        while self._now() < deadline and set(self._signals[before:]) <= {signal.SIGTERM}:
             if all(child.poll() is not None for _, child in children):
                 break
             time.sleep(0.05)

@@ -49,11 +49,12 @@ from respkv.admin.transfer.target.tally import Tally, describe_skipped, how_to_c
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users, stored_users
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
-from respkv.cli.output import exit_on_signals, failed, print_error, progress, warn
+from respkv.cli.output import failed, print_error, progress, warn
 from respkv.cli.status import address_of, human_bytes
 from respkv.config import ConfigError
 from respkv.fileio.disk import naming
 from respkv.printable import counted, printable
+from respkv.system import signals
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _NICE: Final = 5  # an export yields the CPU to nodes on the same machine
@@ -139,6 +140,7 @@ def target_address(url: str, only_database: int | None) -> Address:
     return address_of(url)
 
 
+@signals.exit_on_termination()
 def run_import(
     source: str,
     url: str,
@@ -163,7 +165,6 @@ def run_import(
         source, only_database = _split_database(source)
         address = address_of(source, "SOURCE")
     remedy = how_to_complete(is_live=address is not None, replaces=replaces, keeps_existing=keeps_existing)
-    exit_on_signals()
     try:
         target = nodes_of(target_address(url, only_database))
         refuse_standby(target[0], "import", warn)
@@ -375,15 +376,13 @@ def _ctrl_c() -> Iterator[Event]:
     """Yields an event that the first Ctrl-C sets. A second Ctrl-C raises KeyboardInterrupt as usual."""
     pressed = Event()
 
-    def press(*_: object) -> None:
+    def press(_number: int) -> None:
+        handling.close()
         pressed.set()
-        signal.signal(signal.SIGINT, before)
 
-    before = signal.signal(signal.SIGINT, press)
-    try:
+    with ExitStack() as handling:
+        handling.enter_context(signals.handle([signal.SIGINT], press))
         yield pressed
-    finally:
-        signal.signal(signal.SIGINT, before)
 
 
 def _follow(
@@ -443,12 +442,12 @@ def _describe_lag(following: Following, replications: list[Replication], masters
     return f"{human_bytes(missing)} missing" if missing else "nothing is missing"
 
 
+@signals.exit_on_termination()
 def run_export(path: Path, url: str, *, with_users: bool = False, replaces: bool = False) -> int:
     if path.exists() and not path.is_file():
         raise ConfigError("FILE", f"{path} already exists and is not a regular file")
     if path.exists() and not replaces:
         raise ConfigError("FILE", f"{path} already exists; --replace replaces it once the export is complete")
-    exit_on_signals()
     try:
         with creating(path, warn, replaces=replaces, is_private=with_users) as output:  # users have password hashes
             count = _export(output, url, str(path), with_users=with_users)
@@ -458,10 +457,10 @@ def run_export(path: Path, url: str, *, with_users: bool = False, replaces: bool
     return 0
 
 
+@signals.exit_on_termination()
 def run_export_to_stream(url: str, *, with_users: bool = False) -> int:
     if sys.stdout.isatty():
         raise ConfigError("FILE", "is required when standard output is a terminal")
-    exit_on_signals()
     try:
         count = _export(sys.stdout.buffer, url, "standard output", with_users=with_users)
     except ClientError as error:

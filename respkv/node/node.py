@@ -1,7 +1,7 @@
 """The lifecycle of a node process: it gives a `NodeCore` real sockets, threads and timers, and starts and stops it.
 
 Startup locks and reads the journal, opens the metrics port, opens each shard's storage, joins the Raft groups, and
-listens for peers and then for clients. A graceful shutdown (SHUTDOWN, or a signal: see `respkv.system.signals`) stops
+listens for peers and then for clients. A graceful shutdown (SHUTDOWN, or a signal: see `Node.on_signal`) stops
 listening, transfers leadership, completes the commands in flight, and closes everything in reverse order. After an
 error that leaves the state untrustworthy (a failed fdatasync, an exception while applying a Raft entry) the process
 exits immediately with status 1.
@@ -117,6 +117,7 @@ class Node:
         self._directory = DirectoryWatch(config.dir, self._disk, self._fetch_pool)
         self._stopping = asyncio.Event()
         self._is_reachable = False  # peers or clients may have connected
+        self._is_signalled = False
         self._fsync_seconds = Histogram()
         self._tasks: list[asyncio.Task[None]] = []
         self._stop_metrics: Callable[[], None] = lambda: None
@@ -372,12 +373,13 @@ class Node:
         self.restarts = True
         self._stopping.set()
 
-    def on_signal(self, immediately: bool) -> None:
-        """Handles a termination signal.
+    def on_signal(self, number: int) -> None:
+        """Starts a graceful shutdown on SIGTERM or SIGINT.
 
-        With `immediately` (SIGINT after an earlier termination signal) the process exits without a graceful shutdown.
-        So does a node that is not listening yet: nobody is waiting for it, and its startup may take long.
+        On a SIGINT after either of them, the process exits immediately. So does a node that is not listening yet:
+        nobody is waiting for it, and its startup may take long.
         """
+        immediately, self._is_signalled = self._is_signalled and number == signal.SIGINT, True
         if immediately or not self._is_reachable:
             log.warning("node_ended_at_once", node=self.config.node, during="stop" if self._is_reachable else "start")
             self._remove_pid()
@@ -510,7 +512,9 @@ async def _run_once(config: Config, on_listening: Callable[[], None], on_progres
     elif startup.must_wait_for_members(config):
         joined = await standalone.wait_for_members(config, agreement(config), clock, tunables)
     node = Node(config, joined, clock=clock, tunables=tunables, on_progress=on_progress)
-    signals.install_handlers(node.on_signal)
+    # Never restored, so that they also cover a restart. Once the node has started, SIGHUP reloads its certificates.
+    signals.handle((signal.SIGHUP, *signals.WITHOUT_EFFECT), None)
+    signals.handle(signals.SHUTDOWN, node.on_signal)
     await node.start()
     on_listening()
     await node.run_until_stopped()

@@ -1,38 +1,39 @@
-"""Installs a node's signal handlers.
+"""Installs the signal handlers of a node and of the other commands.
 
-    SIGTERM             shut down gracefully
-    SIGINT              shut down gracefully; a repeated signal exits immediately
-    SIGHUP              reload the TLS certificates; ignored without TLS
-    SIGUSR1, SIGUSR2    ignored: a renamed log file is reopened automatically
-    SIGALRM             ignored, as in Redis
-
-Other signals keep their default action: SIGQUIT ends the process at once, and SIGTSTP suspends it until SIGCONT.
+A handler may run between any two statements of the main thread, even within another handler, so it must take no lock.
 """
 
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable
-from types import FrameType
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Final
 
-_SHUTDOWN_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+Handler = Callable[[int], object] | None  # takes the signal's number; None ignores the signal
+
+SHUTDOWN: Final = (signal.SIGTERM, signal.SIGINT)
+# Ignored by servers. Log rotation sends the first two, but a renamed log file is reopened automatically.
 WITHOUT_EFFECT: Final = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
 
 
-def install_handlers(end: Callable[[bool], None]) -> None:
-    """Installs handlers that call `end(immediate)` when a signal requests a shutdown.
+def handle(numbers: Iterable[int], handler: Handler) -> ExitStack:
+    """Installs `handler` at once. In a `with` statement, the result restores the previous handlers on exit."""
+    action = signal.SIG_IGN if handler is None else lambda number, _frame: handler(number)
+    previous = ExitStack()
+    for number in numbers:
+        previous.callback(signal.signal, number, signal.signal(number, action))
+    return previous
 
-    `end` may run between any two statements of the main thread.
-    """
-    requested = False
 
-    def on_signal(number: int, _frame: FrameType | None) -> None:
-        nonlocal requested
-        immediate, requested = requested and number == signal.SIGINT, True
-        end(immediate)
+def unless_ignored(*numbers: int) -> list[int]:
+    """Returns those of the signals that the process does not ignore. Under `nohup`, it ignores SIGHUP."""
+    return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
 
-    for number in (signal.SIGHUP, *WITHOUT_EFFECT):
-        signal.signal(number, signal.SIG_IGN)
-    for number in _SHUTDOWN_SIGNALS:
-        signal.signal(number, on_signal)
+
+@contextmanager
+def exit_on_termination() -> Iterator[None]:
+    """Makes SIGTERM and SIGHUP unwind the stack as Ctrl-C does, so that temporary files are removed."""
+    with handle(unless_ignored(signal.SIGTERM, signal.SIGHUP), lambda number: sys.exit(128 + number)):
+        yield

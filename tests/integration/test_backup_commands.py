@@ -167,7 +167,6 @@ def file(tmp_path) -> Path:
 @pytest.fixture
 def cli(monkeypatch, capsys, tmp_path):
     """Runs a command in this process, checks its exit status and that TMPDIR is left empty, and returns its output."""
-    monkeypatch.setattr(restore, "exit_on_signals", lambda: None)
     (temporary := tmp_path / "tmp").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(temporary))
 

@@ -419,7 +419,7 @@ def test_another_server_at_a_node_address_is_not_mistaken_for_the_node(
 
 
 @pytest.mark.slow
-def test_a_second_signal_kills_a_node_that_does_not_stop(
+def test_ctrl_c_during_the_shutdown_kills_a_node_that_does_not_stop(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]]
 ) -> None:
     data = tmp_path / "data"
@@ -428,7 +428,7 @@ def test_a_second_signal_kills_a_node_that_does_not_stop(
     (data / "node-1" / "stubborn").touch()
     process.terminate()
     wait_until(lambda: "stopping n1" in (tmp_path / "out").read_text())
-    process.terminate()
+    process.send_signal(signal.SIGINT)
     assert process.wait(30) == 1
     assert "n1 did not stop in time: killed" in (tmp_path / "out").read_text()
 

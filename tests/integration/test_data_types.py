@@ -16,7 +16,6 @@ from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
 from respkv.admin.client import Address
 from respkv.admin.standby.follower import ArchiveFollower
 from respkv.admin.transfer.pipeline import Pipeline
-from respkv.cli import restore, transfer
 from respkv.keyspace.collections.data_types import DATA_TYPES
 from tests.support.archiving import archiving, now_us
 from tests.support.running import respkv, stable_cluster
@@ -71,11 +70,8 @@ def follow_through_a_change(destination: DirectoryDestination, source: int, stan
 
 @pytest.mark.slow
 def test_every_type_survives_restart_migration_export_import_restore_and_standby(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for module in (restore, transfer):
-        monkeypatch.setattr(module, "exit_on_signals", lambda: None)
-
     def run(port: int, *words: object, status: int = 0) -> str:
         assert cli.main([*map(str, words), "--url", f"{HOST}:{port}"]) == status
         return "".join(capsys.readouterr())

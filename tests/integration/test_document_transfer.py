@@ -20,7 +20,6 @@ from respkv.admin.transfer.live.replication import Write
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.scanning import write_snapshot
 from respkv.admin.transfer.target.indexes import declarations_at
-from respkv.cli import transfer
 from respkv.cli.transfer import target_address
 from tests.support.running import respkv
 from tests.support.wire import HOST
@@ -49,11 +48,8 @@ def test_documents_are_copied_and_compared(
     target: redis.Redis,
     is_file: bool,
     tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr(transfer, "exit_on_signals", lambda: None)
-
     def run(*words: object, at: int = port, status: int = 0) -> str:
         assert cli.main([*map(str, words), "--url", f"{HOST}:{at}"]) == status
         return "".join(capsys.readouterr())

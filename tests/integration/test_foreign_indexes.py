@@ -20,7 +20,6 @@ from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Write
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.target.indexes import declarations_at
-from respkv.cli import transfer
 from respkv.keyspace.rdb import modules
 from respkv.keyspace.rdb.strings import encode_length
 from respkv.search.declaring import create_command, parse_create
@@ -127,9 +126,7 @@ def target(port: int) -> Iterator[Wire]:
 
 
 @pytest.fixture
-def run(port: int, target: Wire, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    monkeypatch.setattr(transfer, "exit_on_signals", lambda: None)
-
+def run(port: int, target: Wire, capsys: pytest.CaptureFixture[str]) -> Run:
     def run(*words: object, login: str = "", command: str = "import", status: int = 0) -> str:
         assert cli.main([command, *map(str, words), "--url", f"redis://{login}{HOST}:{port}"]) == status
         return "".join(capsys.readouterr())

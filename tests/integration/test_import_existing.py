@@ -77,9 +77,8 @@ def backup(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def run(port: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Import:
+def run(port: int, capsys: pytest.CaptureFixture[str]) -> Import:
     """Runs `respkv import` in this process, with small batches, and returns its exit status and output."""
-    monkeypatch.setattr(transfer, "exit_on_signals", lambda: None)
 
     def run(source: object, **options: Any) -> tuple[int, str]:
         options = {"replaces": False, "once": False, "tunables": Tunables(**SMALL_BATCHES)} | options

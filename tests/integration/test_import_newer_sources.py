@@ -65,8 +65,7 @@ def target(port: int) -> Iterator[Wire]:
 def run(port: int, target: Wire, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
     def run(data: bytes, status: int = 0, **options: Any) -> str:
         (file := tmp_path / "source").write_bytes(data)
-        with patch.object(transfer, "exit_on_signals"):
-            assert transfer.run_import(str(file), f"{HOST}:{port}", replaces=True, once=False, **options) == status
+        assert transfer.run_import(str(file), f"{HOST}:{port}", replaces=True, once=False, **options) == status
         return "".join(capsys.readouterr())
 
     return run

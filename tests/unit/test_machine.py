@@ -10,6 +10,7 @@ import socket
 import sys
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -235,6 +236,30 @@ def test_which_exits_cause_a_restart(
     assert len(starts) == 1 + restarts
 
 
+@pytest.mark.parametrize(("second", "kills"), [(signal.SIGTERM, False), (signal.SIGINT, True), (signal.SIGQUIT, True)])
+def test_which_second_signal_kills_the_nodes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, second: int, kills: bool
+) -> None:
+    port = free_ports(2)
+    (config,) = init(tmp_path, "--processes", "1", "--shared-port", str(port), "--port", str(port + 1))
+    running = MachineSupervisor({config.dir: config}, config, (), {}, DEFAULT_TUNABLES, ManualTime().clock)
+
+    def poll() -> int | None:
+        signal.raise_signal(second)
+        return 0 if child.poll.call_count > 2 else None
+
+    def start(process: supervisor.Process) -> None:
+        process.child = child
+        signal.raise_signal(signal.SIGTERM)
+
+    child = Mock(poll=Mock(side_effect=poll), wait=lambda: 0)
+    monkeypatch.setattr(running, "_start", start)
+    before = signal.getsignal(second)
+    assert running.run() == int(kills)
+    assert [call.args[0] for call in child.send_signal.call_args_list] == [signal.SIGTERM] + [signal.SIGKILL] * kills
+    assert signal.getsignal(second) is before
+
+
 def test_a_signal_may_interrupt_the_handler_of_another(tmp_path: Path) -> None:
     """A signal to the process group of `make run` arrives twice, because make passes it on."""
     port = free_ports(2)
@@ -242,8 +267,8 @@ def test_a_signal_may_interrupt_the_handler_of_another(tmp_path: Path) -> None:
     running = MachineSupervisor({config.dir: config}, config, (), {}, DEFAULT_TUNABLES, ManualTime().clock)
 
     def signal_at_every_call() -> None:
-        sys.setprofile(lambda *_: running._on_signal(signal.SIGTERM, None))
-        running._on_signal(signal.SIGTERM, None)
+        sys.setprofile(lambda *_: running._on_signal(signal.SIGTERM))
+        running._on_signal(signal.SIGTERM)
         sys.setprofile(None)
 
     thread = threading.Thread(target=signal_at_every_call, daemon=True)

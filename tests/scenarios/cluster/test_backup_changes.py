@@ -74,7 +74,6 @@ class Command:
 def changes(source, monkeypatch, capsys) -> Command:
     command = Command(source[0], capsys)
     monkeypatch.setattr(backup_changes, "destination_of", lambda _text: command.destination)
-    monkeypatch.setattr(backup_changes, "exit_on_signals", lambda: None)
     return command
 
 

@@ -28,7 +28,6 @@ def fake_backup(monkeypatch: pytest.MonkeyPatch) -> None:
         return 0
 
     monkeypatch.setattr(transfer, "_export", export)
-    monkeypatch.setattr(transfer, "exit_on_signals", lambda: None)
 
 
 def test_a_name_that_ends_in_gz_selects_gzip(tmp_path: Path) -> None:
