@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import os
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
@@ -36,16 +35,6 @@ def plain_flags(words: Sequence[str]) -> dict[str, str] | None:
     return found
 
 
-def _import_structlog_without_rich() -> None:
-    """Saves a tenth of the startup time: structlog would import rich for a traceback format that no node uses."""
-    if "rich" not in sys.modules:
-        sys.modules["rich"] = None  # type: ignore[assignment]  # makes the import fail
-        try:
-            import structlog  # noqa: F401
-        finally:
-            del sys.modules["rich"]
-
-
 def run(
     flags: Mapping[str, str],
     on_listening: Callable[[], None] = lambda: None,
@@ -67,7 +56,6 @@ def run(
     hide_from_process_list(keep=["--tls-key-file-pass"] if loaded.tls_port == loaded.port else [])
 
     gc.disable()  # objects created by imports are permanent, so the collector need not scan them
-    _import_structlog_without_rich()
     from respkv import log
     from respkv.net import shared_port
     from respkv.node import engines, node

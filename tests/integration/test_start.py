@@ -18,7 +18,7 @@ TELLING = (
     "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from respkv.cli import main; sys.exit(main())"
 )
 OF_OTHERS = {
-    "cyclopts", "rich", "respkv.cli.commands", "respkv.cli.status", "respkv.admin.client",  # interactive commands
+    "cyclopts", "respkv.cli.commands", "respkv.cli.status", "respkv.admin.client",  # interactive commands
     "prometheus_client", "wsgiref", "http", "email", "respkv.server.metrics.prometheus",  # the metrics endpoint
     "tomlkit", "respkv.config.rewrite",  # CONFIG REWRITE
     "multiprocessing", "hypothesis", "pytest", "unittest",
