@@ -67,7 +67,7 @@ class Capabilities(Service):
         """Returns whether replicas may store markers for unreadable keys."""
         return self._maps.current.version >= REPAIR_VERSION
 
-    def has_version_4(self) -> bool:
+    def has_extended_search(self) -> bool:
         """Returns whether all nodes understand the search commands, definitions and headers of cluster version 4."""
         return self.has_version(REPAIR_VERSION)
 

@@ -38,8 +38,8 @@ def archive_id(archive: Archive) -> str:
 class Tail:
     """Reads a timeline from the first log object that may have entries from the restorable time `from_us` on.
 
-    A newer timeline ends this one if it continues it, and also otherwise unless `is_timeline_chosen`. Every method may
-    raise `ArchiveError` and `DestinationError`.
+    Stops at any newer timeline; with `is_timeline_chosen`, only at a continuation. Every method may raise
+    `ArchiveError` and `DestinationError`.
     """
 
     def __init__(

@@ -115,7 +115,7 @@ def exec_(
                 monitors.show(call.connection.session.address, spec, args, database)
         if tracker is not None:
             tracker.caching = False  # set again when the commands execute
-    has_queries = plan.reads_indexes and len(plan.work) == 1 and capabilities.has_version_4()
+    has_queries = plan.reads_indexes and len(plan.work) == 1 and capabilities.has_extended_search()
     reply = yield from ExecCall(call, plan, queue.bytes, timekeeper, handlers).run(has_queries=has_queries)
     if plan.local and isinstance(reply, Encoded) and not call.is_muted:
         messages = outbox.take(call.connection)  # a subscriber's own messages precede its next reply

@@ -154,7 +154,8 @@ class Messaging(Service):
             self._when_drained(peer, partial(self._deliver, peer, message))
 
     def _when_drained(self, sender: str, call: Callable[[], object]) -> None:
-        """The only leader's message does not wait behind those of others, or its later effects would pass it."""
+        """Runs `call` once the other leaders' earlier events have arrived."""
+        # If `sender` is the only leader, queueing the call would let its later events overtake it.
         if self._sources() <= {sender} and all(peer != sender for peer, _ in self._after_drain):
             call()
             return

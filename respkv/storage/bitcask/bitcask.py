@@ -726,13 +726,15 @@ class Bitcask(KeydirQueries):
         elif entry is not None and entry >= CHAIN_MIN:
             bucket[key] = chain.relinked(entry, old, new)
 
-    def let_go(self, file: DataFile) -> None:
+    def retire_file(self, file: DataFile) -> None:
         """Closes an input file of a merge, to which no location refers any more, once no pending sync needs it."""
         self.numbered[file.number] = None
         self._measured.clear()
         self._lengths.clear()
         self._running_crcs.pop(file.number, None)
         file.retire()
+
+    let_go = retire_file  # its public name up to 0.6.0
 
     def discard(self) -> bool:
         """Frees part of the keydir memory of the keys that a `Batch.clear` has deleted. Returns False when nothing is

@@ -312,7 +312,7 @@ class Merge:
 
     def _retire_originals(self) -> None:
         for file in self._sources:
-            self._cask.let_go(file)
+            self._cask.retire_file(file)
 
     def _remove(self, file: DataFile) -> Steps:
         """Removes a file and frees its blocks gradually, because freeing them all at once stalls other syncs."""
