@@ -30,7 +30,8 @@ from collections.abc import Callable, Mapping
 from operator import attrgetter
 from typing import Any
 
-from respkv.raft.apply import Apply, ApplyChunked, ApplyLoop
+from respkv.raft.apply import ApplyLoop
+from respkv.raft.callbacks import GroupCallbacks
 from respkv.raft.chunking import Body, ChunkedAppend
 from respkv.raft.configuration import Configuration, ConfigurationHistory, Indexed
 from respkv.raft.elections import Elections, LeadershipTransfer
@@ -50,7 +51,6 @@ from respkv.raft.messages import (
     Ack,
     Append,
     GroupMessage,
-    Message,
 )
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.replication import Replicator, SpoolAccess
@@ -76,15 +76,6 @@ class Group:
         committed: the newest configuration known to be committed, which is at least as new as any that is applied.
         shard_log: the shard's Raft log.
         applied: the last index that the state machine has stored; applying resumes after it. See `lacks_data`.
-        apply: called as `apply(index, term, command)` for each committed entry.
-        apply_configuration: called like `apply`, and instead of it, for each committed configuration entry.
-        apply_chunked: called as `apply_chunked(index, term, head, body)` for each committed large command, in every
-            `pump` until it returns True. It requests those pumps itself.
-        may_apply: called with the index of a committed entry. Applying waits while it returns False.
-        send: called as `send(node_id, message)`; may drop the message.
-        wake: requests a call of `pump`, which commits, applies and sends entries, in this event loop iteration.
-        role_changed: called after leadership was gained or lost.
-        members_changed: called after another configuration has taken effect.
         eager: campaign before the other replicas do; set on the shard's preferred leader.
         lease: whether to trust the lease. If false, `lease_until` stays in the past and reads wait for `confirmed`.
         spool_access: the log spool. Without one, every follower that needs a trimmed entry needs a snapshot.
@@ -124,14 +115,7 @@ class Group:
         shard_log: ShardLog,
         applied: int,
         *,
-        apply: Apply,
-        apply_configuration: Apply,
-        apply_chunked: ApplyChunked | None = None,
-        may_apply: Callable[[int], bool] = lambda _index: True,
-        send: Callable[[str, Message], object],
-        wake: Callable[[], None],
-        role_changed: Callable[[], None] = lambda: None,
-        members_changed: Callable[[], None] = lambda: None,
+        callbacks: GroupCallbacks,
         clock: Clock,
         tunables: Tunables,
         timing: Timing = DEFAULT_TIMING,
@@ -156,9 +140,8 @@ class Group:
         self.lease_until = NEVER
         self.confirmed = NEVER
         self._appending: ChunkedAppend | None = None
-        self._wake = wake
-        self._role_changed = role_changed
-        self._members_changed = members_changed
+        self._callbacks = callbacks
+        send, self._wake = callbacks.send, callbacks.wake
         self._ticked_at = clock.now()
         first_election_s = timing.election_min * (1.05 if eager else 2.0) if self.is_replicated else 0.0
         self.core = core = PySyncObjAdapter(
@@ -175,23 +158,15 @@ class Group:
         self.learners = core.learners
         self.degraded: frozenset[str] = frozenset()
         self.refilling: frozenset[str] = frozenset()
-        self.replicator = Replicator(shard, core, send, tunables, wake, spool_access)
+        self.replicator = Replicator(shard, core, send, tunables, self._wake, spool_access)
         self.follower = Follower(shard, core, send, self.on_entries, tunables, lambda: self.is_apply_paused)
         self.elections = Elections(shard, core, send, is_only_voter=not self.is_replicated)
         if tunables.first_election_s is not None and core.term == 0:
             self.elections.hasten_first_election(tunables.first_election_s, eager=eager)
         self.lease = Lease((), timing.election_min, clock=clock, used=lease)
         self._transfer = LeadershipTransfer(shard, core, send)
-        self.may_apply = may_apply
-        self._apply_loop = ApplyLoop(
-            core,
-            apply=apply,
-            apply_configuration=apply_configuration,
-            apply_chunked=apply_chunked,
-            may_apply=may_apply,
-            on_configuration=self.learn_committed,
-            wake=wake,
-        )
+        self.may_apply = callbacks.may_apply
+        self._apply_loop = ApplyLoop(core, callbacks, self.learn_committed)
         self._apply_loop.is_paused = self.lacks_data
         self._use_configuration()
 
@@ -466,7 +441,7 @@ class Group:
         before, self.configuration = self.configuration, latest
         if (latest.voters.keys(), latest.non_voters.keys()) != (before.voters.keys(), before.non_voters.keys()):
             self._use_configuration()
-            self._members_changed()
+            self._callbacks.members_changed()
 
     def _use_configuration(self) -> None:
         self.core.use_members(self.configuration.voters, self.configuration.non_voters)
@@ -619,7 +594,7 @@ class Group:
         self._transfer.target = None
         self._appending = None
         self.replicator.start_over()
-        self._role_changed()
+        self._callbacks.role_changed()
         self._wake()
 
     # -- messages from other replicas

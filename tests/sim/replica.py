@@ -47,14 +47,14 @@ class SimReplica(Replica):
         store._open = open_and_record
         return store
 
-    def _apply(self, index: int, term: int, command: bytes) -> None:
+    def apply(self, index: int, term: int, command: bytes) -> None:
         self.host.world.invariants.applied(self, index, term, command, self.engine.applied)
-        super()._apply(index, term, command)
+        super().apply(index, term, command)
 
-    def _apply_configuration(self, index: int, term: int, command: bytes) -> None:
+    def apply_configuration(self, index: int, term: int, command: bytes) -> None:
         world = self.host.world
         world.invariants.applied(self, index, term, command, self.engine.applied)
-        super()._apply_configuration(index, term, command)
+        super().apply_configuration(index, term, command)
         if self.group.leader:
             world.change_step(self.host, "configuration_committed")
 
@@ -62,15 +62,15 @@ class SimReplica(Replica):
         super().close()
         del self.host.replicas[self.shard.id]
 
-    def _apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
+    def apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
         before, (command, *_) = self.engine.applied, self.group.log[index - self.group.log.base_index]
-        is_over = super()._apply_chunked(index, term, head, body)
+        is_over = super().apply_chunked(index, term, head, body)
         if is_over:
             self.host.world.invariants.applied(self, index, term, command, before)
         return is_over
 
-    def _role_changed(self) -> None:
-        super()._role_changed()
+    def role_changed(self) -> None:
+        super().role_changed()
         world = self.host.world
         world.invariants.role_changed(self)
         if self.group.leader:

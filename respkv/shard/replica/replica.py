@@ -104,7 +104,7 @@ class Replica:
         self.dirty = False
         self._config = config
         self._journal = journal
-        self._send = send
+        self.send, self.wake = send, handle.wake
         self._worker = worker
         self.fetch_pool = fetch_pool
         self._fatal = fatal
@@ -249,14 +249,7 @@ class Replica:
             configuration,
             self._journal.logs[shard.id],
             self.engine.applied,
-            apply=self._apply,
-            apply_configuration=self._apply_configuration,
-            apply_chunked=self._apply_chunked,
-            may_apply=self._may_apply,
-            send=self._send,
-            wake=self.handle.wake,
-            role_changed=self._role_changed,
-            members_changed=self._members_changed,
+            callbacks=self,
             timing=Timing(config.election_timeout_ms / 1000, config.heartbeat_ms / 1000),
             eager=shard.replicas[0] == self.node,
             lease=config.read_mode == "lease",
@@ -292,29 +285,43 @@ class Replica:
         """Calls `before_apply` with the index of each entry before that entry changes the data. None stops that."""
         self._before_apply = before_apply
 
-    # -- called by the group
+    # -- GroupCallbacks
 
-    def _may_apply(self, index: int) -> bool:
+    def may_apply(self, index: int) -> bool:
         engine, indexes = self.engine, self.machine.indexes
         may_read = engine.reads_when_writing or indexes.indexers
         return not may_read or self._cold_entries.may_apply(engine, index, indexes)
 
-    def _apply(self, index: int, term: int, command: bytes) -> None:
+    def apply(self, index: int, term: int, command: bytes) -> None:
         if self._before_apply is not None:
             self._before_apply(index)
         self.handle.applier.apply(index, term, command)
 
-    def _apply_configuration(self, index: int, term: int, command: bytes) -> None:
+    def apply_configuration(self, index: int, term: int, command: bytes) -> None:
         if self._before_apply is not None:
             self._before_apply(index)
         machine, engine = self.handle.state.writer, self.engine
         assert machine is not None
         machine.apply(index, term, engine.clock_ms, configuration_record(engine, index, command))
 
-    def _apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
+    def apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
         if self._before_apply is not None:
             self._before_apply(index)
         return self.handle.applier.apply_chunked(index, term, head, body)
+
+    def role_changed(self) -> None:
+        group = self.group
+        if group.leader:
+            self.transfers.on_elected()
+        self.snapshots.stop()
+        log.info("leader_elected" if group.leader else "leader_lost", shard=self.shard.id, term=group.term)
+
+    def members_changed(self) -> None:
+        self.store.is_only_replica = not self.group.is_replicated
+        for peer in self.snapshots.senders.keys() - self.group.nodes.keys():
+            self.snapshots.drop(peer)
+
+    # -- SpoolAccess
 
     def _can_use_spool(self, peer: str) -> bool:
         """A corrupt follower cannot: it would hold all those entries in memory until it has installed a snapshot."""
@@ -322,13 +329,6 @@ class Replica:
 
     def _take_bandwidth(self, peer: str, size_bytes: int) -> bool:
         return self.snapshots.take_bandwidth(peer, size_bytes)
-
-    def _role_changed(self) -> None:
-        group = self.group
-        if group.leader:
-            self.transfers.on_elected()
-        self.snapshots.stop()
-        log.info("leader_elected" if group.leader else "leader_lost", shard=self.shard.id, term=group.term)
 
     # -- called by the node
 
@@ -444,11 +444,6 @@ class Replica:
     def is_removed(self) -> bool:
         """Whether this replica has left the shard, so that the node may drop it."""
         return self.membership.is_removed
-
-    def _members_changed(self) -> None:
-        self.store.is_only_replica = not self.group.is_replicated
-        for peer in self.snapshots.senders.keys() - self.group.nodes.keys():
-            self.snapshots.drop(peer)
 
     # -- system records
 

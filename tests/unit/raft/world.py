@@ -96,12 +96,7 @@ class WorldNode:
             self.known_configuration(),
             shard_log,
             applied,
-            apply=self._apply,
-            apply_configuration=self._apply,
-            apply_chunked=self.apply_chunked,
-            send=self.send,
-            wake=self.wake,
-            role_changed=self._role_changed,
+            callbacks=self,
             clock=world.clock,
             tunables=world.tunables,
             timing=world.timing,
@@ -109,8 +104,6 @@ class WorldNode:
             lease=world.lease,
         )
         self.group.core._SyncObj__otherNodes = SortedNodes(self.group.core._SyncObj__otherNodes)
-
-    apply_chunked = None
 
     def known_configuration(self) -> Indexed:
         """Returns the committed configuration with which the group starts."""
@@ -147,11 +140,19 @@ class WorldNode:
             if other is not self:
                 world.unlink(self.name, other.name)
 
-    def _apply(self, index: int, term: int, command: bytes) -> None:
+    def apply(self, index: int, term: int, command: bytes) -> None:
         self.world.check_applied(self, index, term, command)
         self.history.append((index, term, command))
 
-    def _role_changed(self) -> None:
+    apply_configuration = apply
+
+    def may_apply(self, index: int) -> bool:
+        return True
+
+    def members_changed(self) -> None:
+        pass
+
+    def role_changed(self) -> None:
         if self.group.leader:
             self.world.check_elected(self)
 
