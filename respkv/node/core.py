@@ -54,6 +54,7 @@ from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol import messages as shard_messages
 from respkv.shard.replica import shard_count
+from respkv.shard.replica.context import ReplicaContext
 from respkv.shard.replica.journal_opening import open_journal
 from respkv.shard.replica.replica import Replica
 from respkv.shard.replica.snapshots import RateLimit
@@ -235,9 +236,7 @@ class NodeCore:
 
     def _make_replica_set(self, identity: Identity) -> ReplicaSet:
         environment = self._environment
-        make_replica = partial(
-            environment.make_replica,
-            node=self.config.node,
+        context = ReplicaContext(
             config=self.config,
             journal=self.journal,
             send=self.peers.send,
@@ -258,7 +257,7 @@ class NodeCore:
             replicas=self.replicas,
             server=self.server,
             scheduler=self.scheduler,
-            make_replica=make_replica,
+            make_replica=partial(environment.make_replica, context),
             sync_journal=self._sync_journal,
             disk=environment.disk,
             worker=environment.worker,

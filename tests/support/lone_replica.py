@@ -7,6 +7,7 @@ from unittest.mock import MagicMock
 from respkv.cluster.topology import Shard
 from respkv.config import load
 from respkv.raft.identity import Identity
+from respkv.shard.replica.context import ReplicaContext
 from respkv.shard.replica.replica import Replica
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
@@ -29,4 +30,5 @@ def lone_replica(
     shard = Shard(0, (0,), replicas)
     handle = lone_handle(shard, "n1", send=send, clock=clock or stopped_clock(), tunables=tunables)
     defaults = {"worker": MagicMock(), "fatal": fail, "disk": FaultDisk(), "identity": Identity()}
-    return Replica(shard, "n1", config, journal, handle=handle, hooks=NO_SERVER, send=send, **(defaults | arguments))
+    context = ReplicaContext(config=config, journal=journal, send=send, **(defaults | arguments))
+    return Replica(context, shard, handle=handle, hooks=NO_SERVER)

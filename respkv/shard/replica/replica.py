@@ -9,14 +9,11 @@ from typing import Any
 import structlog
 
 from respkv.cluster.topology import Shard
-from respkv.config import Config
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.system import SystemRecord
 from respkv.raft.chunking import ends_in_chunks
 from respkv.raft.configuration import Indexed
 from respkv.raft.group import Group
-from respkv.raft.identity import Identity
-from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import (
     APPEND,
@@ -36,9 +33,9 @@ from respkv.raft.validation import check
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderChangeLog
-from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol.validation import check_append
 from respkv.shard.replica.cold_entries import ColdEntries
+from respkv.shard.replica.context import ReplicaContext
 from respkv.shard.replica.gc import GarbageCollector
 from respkv.shard.replica.index_files import IndexFiles
 from respkv.shard.replica.indexing import IndexingTask
@@ -50,7 +47,7 @@ from respkv.shard.replica.membership import Membership, ShardProgress, prepare_s
 from respkv.shard.replica.repair import Repair
 from respkv.shard.replica.replacement import Condition
 from respkv.shard.replica.retention import Retention
-from respkv.shard.replica.snapshots import RateLimit, Snapshots
+from respkv.shard.replica.snapshots import Snapshots
 from respkv.shard.replica.space import SpaceGuard
 from respkv.shard.replica.store import ReplicaStore, configuration_record
 from respkv.shard.state.machine import Machine
@@ -58,8 +55,6 @@ from respkv.shard.state.settings import MachineSettings
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
 from respkv.storage.unreadable import current_copies
-from respkv.system.fetch_pool import FetchPool
-from respkv.system.threads import Worker
 
 log = structlog.get_logger()
 
@@ -71,134 +66,161 @@ class Replica:
         shard, epoch: the shard in the node's current topology, and that topology's epoch. In epoch 1,
             `shard.replicas` are the initial members; later they are only the desired members (see `follow`).
         handle: routes this node's commands for the shard. The replica attaches itself to it, and uses its clock.
-        unix_ms: returns the time of day, by which keys expire. None reads the clock's wall time.
         invitation: the leader's request to create this replica, if it has not existed before.
-        snapshot_limit: the rate limit that the snapshot transfers of the node's replicas share.
-        fetch_pool: waits for the node's cold reads. Without one, they block.
     """
 
     def __init__(
         self,
+        context: ReplicaContext,
         shard: Shard,
-        node: str,
-        config: Config,
-        journal: Journal,
         *,
         handle: ShardHandle,
         hooks: ServerHooks,
-        send: Callable[[str, Any], bool],
-        worker: Worker,
-        fatal: Callable[[BaseException], None],
-        disk: Disk,
-        identity: Identity,
-        pace: BatchPacer | None = None,
-        unix_ms: Callable[[], int] | None = None,
         epoch: int = 1,
         invitation: Invitation | None = None,
-        snapshot_limit: RateLimit | None = None,
-        fetch_pool: FetchPool | None = None,
     ) -> None:
         self.shard = shard
-        self.node = node
+        self.node = context.config.node
         self.handle = handle
         self.dirty = False
-        self._config = config
-        self._journal = journal
-        self.send, self.wake = send, handle.wake
-        self._worker = worker
-        self.fetch_pool = fetch_pool
-        self._fatal = fatal
-        self._clock = clock = handle.clock
-        self._leader_change_log = LeaderChangeLog(node, config.cluster_timeout_ms / 1000, clock.now())
+        self.send, self.wake, self.fetch_pool = context.send, handle.wake, context.fetch_pool
+        self._config, self._journal, self._clock = context.config, context.journal, handle.clock
+        self._worker, self._fatal = context.worker, context.fatal
+        self._leader_change_log = LeaderChangeLog(self.node, self._config.cluster_timeout_ms / 1000, self._clock.now())
         self._before_apply: Callable[[int], None] | None = None
         self._early_corruption: list[Damaged] | None = []  # what is found before the replica can repair it
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
-
-        known = prepare_start(journal.logs[shard.id], identity, shard.replicas if epoch == 1 else None, invitation)
-        self.store = store = self._make_store(disk, known.configuration.voters.keys() == {node})
-        may_halt = invitation is None and len(known.configuration.voters) > 1  # otherwise the caller handles it
-        self.engine = store.open_if_space(store.open) if may_halt else store.open()
         self._large_index = 0  # of a chunk of the latest large command
-        self.indexing = IndexingTask(handle, worker, hooks.announce_stall, fatal)
-        machine = Machine(self.engine, unix_ms, clock, self._machine_settings(hooks))
-        self.spool = LogSpool(journal.logs[shard.id], config.dir, disk, worker, handle.tunables, config.segment_bytes)
-        self.group = group = self._make_group(store.configuration if store.configuration.at > known.at else known)
+
+        configuration = self._open_store(context, epoch, invitation)
+        self.indexing = IndexingTask(handle, context.worker, hooks.announce_stall, context.fatal)
+        machine = Machine(self.engine, context.unix_ms, self._clock, self._machine_settings(hooks))
+        self._build_raft(context, configuration)
+        self._build_maintenance(context, hooks, machine)
+        self._attach(context, hooks, machine)
+        self._build_recovery(context, hooks)
+        self._build_membership(context, epoch, invitation)
+        self.installer = self._make_installer(context)
+        self._start()
+
+    # -- assembly
+
+    def _open_store(self, context: ReplicaContext, epoch: int, invitation: Invitation | None) -> Indexed:
+        """Opens the storage engine, and returns the newest configuration that is known to be committed."""
+        initial = self.shard.replicas if epoch == 1 else None
+        known = prepare_start(self._journal.logs[self.shard.id], context.identity, initial, invitation)
+        self.store = store = self._make_store(context.disk, known.configuration.voters.keys() == {self.node})
+        may_halt = invitation is None and len(known.configuration.voters) > 1  # otherwise the caller handles it
+        self.engine: Engine = store.open_if_space(store.open) if may_halt else store.open()
+        return store.configuration if store.configuration.at > known.at else known
+
+    def _build_raft(self, context: ReplicaContext, configuration: Indexed) -> None:
+        config, shard_log, tunables = self._config, self._journal.logs[self.shard.id], self.handle.tunables
+        self.spool = LogSpool(shard_log, config.dir, context.disk, self._worker, tunables, config.segment_bytes)
+        self.group = group = self._make_group(configuration)
         self._cold_entries = ColdEntries(group)
-        trim_missing_entries(group, self.engine, journal.directory)
-        store.is_only_replica = not group.is_replicated
+        trim_missing_entries(group, self.engine, self._journal.directory)
+        self.store.is_only_replica = not group.is_replicated
+        self.snapshots = Snapshots(
+            group,
+            send=self.send,
+            rate_limit=context.snapshot_limit,
+            is_urgent=self._is_spool_strained,
+            pool=self.fetch_pool,
+        )
+
+    def _build_maintenance(self, context: ReplicaContext, hooks: ServerHooks, machine: Machine) -> None:
+        group, handle, disk = self.group, self.handle, context.disk
         self.space = SpaceGuard(
-            group, handle, journal, disk, engine=lambda: self.engine, reopen=self._reopen, fatal=fatal
+            group, handle, self._journal, disk, engine=lambda: self.engine, reopen=self._reopen, fatal=self._fatal
         )
         self.index_files = IndexFiles(
             self.shard.id,
-            store,
+            self.store,
             disk,
-            worker,
-            clock=clock,
+            self._worker,
+            clock=self._clock,
             tunables=handle.tunables,
             lacks_space=lambda: self.space.lacks_space,
         )
         self.index_files.start(machine.indexes)
-        self.snapshots = Snapshots(
-            group, send=send, rate_limit=snapshot_limit, is_urgent=self._is_spool_strained, pool=fetch_pool
-        )
         self.retention: Retention = Retention(
             group,
             self.spool,
-            config.journal_keep_bytes,
+            self._config.journal_keep_bytes,
             data_bytes=lambda: self.engine.file_bytes,
             snapshot_index=self.snapshots.index_for,
         )
-        self.maintenance: ReplicaMaintenance = self._make_maintenance(hooks)
-        on_error = self.space.on_error
-        self.leader_role = handle.attach(
+        self.maintenance: ReplicaMaintenance = ReplicaMaintenance(
+            self.engine,
             group,
+            self._config,
+            self._journal,
+            worker=self._worker,
+            fatal=self.space.on_error,
+            retention=self.retention,
+            needed_by_archivers=hooks.needed_by_archivers,
+        )
+
+    def _attach(self, context: ReplicaContext, hooks: ServerHooks, machine: Machine) -> None:
+        self.leader_role = self.handle.attach(
+            self.group,
             machine,
             hooks,
-            offload=worker.submit,
-            fatal=on_error,
+            offload=self._worker.submit,
+            fatal=self.space.on_error,
             has_intact_copy=self._has_intact_copy,
-            pace=pace,
+            pace=context.pace,
         )
-        self.cleanup = GarbageCollector(handle, worker, fatal)
-        self.voter_recovery = VoterRecovery(group, identity, send=send, repaired=handle.wake)
+        self.cleanup = GarbageCollector(self.handle, self._worker, self._fatal)
+
+    def _build_recovery(self, context: ReplicaContext, hooks: ServerHooks) -> None:
+        self.voter_recovery = VoterRecovery(self.group, context.identity, send=self.send, repaired=self.wake)
         self.repair = Repair(
-            group,
-            handle,
-            store,
+            self.group,
+            self.handle,
+            self.store,
             hooks,
             engine=lambda: self.engine,
             start_over=self._start_over,
             awaits_invitation=self.voter_recovery.awaits_invitation,
-            worker=worker,
-            on_error=on_error,
+            worker=self._worker,
+            on_error=self.space.on_error,
         )
+
+    def _build_membership(self, context: ReplicaContext, epoch: int, invitation: Invitation | None) -> None:
         self.membership = Membership(
-            group,
+            self.group,
             self.voter_recovery,
-            identity,
-            send=send,
+            context.identity,
+            send=self.send,
             must_defer=lambda: self.leader_role.execution.defers_raft_changes,
             copied=self.snapshots.copied,
             is_repair_source=self.repair.is_source,
         )
-        self.membership.follow(shard.replicas, epoch)
-        self.transfers = LeaderTransfers(shard, group, handle, self.leader_role.execution, self.repair, self.membership)
+        self.membership.follow(self.shard.replicas, epoch)
+        self.transfers = LeaderTransfers(
+            self.shard, self.group, self.handle, self.leader_role.execution, self.repair, self.membership
+        )
         if invitation is not None:
             self.voter_recovery.on_invitation(invitation)
-        self.installer = Installer(
-            group,
-            store,
+
+    def _make_installer(self, context: ReplicaContext) -> Installer:
+        return Installer(
+            self.group,
+            self.store,
             self.repair,
             self.maintenance,
             self.space,
             engine=lambda: self.engine,
             install=self._install,
-            disk=disk,
-            send=send,
-            worker=worker,
-            fatal=fatal,
+            disk=context.disk,
+            send=context.send,
+            worker=context.worker,
+            fatal=context.fatal,
         )
+
+    def _start(self) -> None:
         found, self._early_corruption = self._early_corruption, None
         self._start_fetching()
         self.repair.start(found or [])
@@ -258,17 +280,7 @@ class Replica:
             spool_access=SpoolAccess(self.spool, self._can_use_spool, self._take_bandwidth),
         )
 
-    def _make_maintenance(self, hooks: ServerHooks) -> ReplicaMaintenance:
-        return ReplicaMaintenance(
-            self.engine,
-            self.group,
-            self._config,
-            self._journal,
-            worker=self._worker,
-            fatal=self.space.on_error,
-            retention=self.retention,
-            needed_by_archivers=hooks.needed_by_archivers,
-        )
+    # -- state
 
     @property
     def machine(self) -> Machine:

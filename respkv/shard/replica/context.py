@@ -1,0 +1,40 @@
+"""What all replicas of a node share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from respkv.config import Config
+from respkv.fileio.disk import Disk
+from respkv.raft.identity import Identity
+from respkv.raft.journal import Journal
+from respkv.shard.pipeline.pace import BatchPacer
+from respkv.shard.replica.snapshots import RateLimit
+from respkv.system.fetch_pool import FetchPool
+from respkv.system.threads import Worker
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplicaContext:
+    """The node's configuration and resources, as each `Replica` receives them.
+
+    Attributes:
+        fatal: stops the node immediately.
+        unix_ms: returns the time of day, by which keys expire. None reads the clock's wall time.
+        snapshot_limit: the rate limit of all snapshot transfers together.
+        fetch_pool: waits for cold reads. Without one, they block.
+    """
+
+    config: Config
+    journal: Journal
+    identity: Identity
+    disk: Disk
+    worker: Worker
+    send: Callable[[str, Any], bool]
+    fatal: Callable[[BaseException], None]
+    pace: BatchPacer | None = None
+    unix_ms: Callable[[], int] | None = None
+    snapshot_limit: RateLimit | None = None
+    fetch_pool: FetchPool | None = None
