@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
+from dataclasses import asdict
+from pathlib import Path
 from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
 
+from respkv import suggestions
 from respkv.cli.connection import DEFAULT_URL, NO_TLS, TlsFlags, Url
 from respkv.cli.credentials import AUTH_VARIABLE
 from respkv.cli.output import refuse, resolve_path_argument
@@ -216,6 +220,11 @@ def restore(
 ) -> int:
     from respkv.cli import restore
 
+    if os.path.isfile(destination):  # noqa: PTH113 - never raises
+        if url is not None:
+            suggestions.use_server(url, asdict(tls))
+        command = suggestions.suggest("import", Path(destination))
+        return refuse(f"DEST is a file, not the archive of a continuous backup; load an RDB file with {command}")
     if (to is None) == (url is None):
         return refuse("give either --to FILE or --url URL")
     if keep_existing and replace:

@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Annotated, Any
 
 from cyclopts import App, CycloptsError, Group, Parameter
-from cyclopts.exceptions import UnknownOptionError, UnusedCliTokensError
+from cyclopts.exceptions import UnknownCommandError, UnknownOptionError, UnusedCliTokensError
 from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, NameRenderer
 
 from respkv.address import HostPort
@@ -20,8 +20,10 @@ from respkv.cli import backup_commands, change_commands, node_commands
 from respkv.cli.connection import DEFAULT_URL, NO_SOURCE_TLS, NO_TLS, TLS_HELP, SourceTlsFlags, TlsFlags, Url
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted, with_login_hint
 from respkv.cli.output import print_error, refuse, resolve_path_argument
+from respkv.cli.server import known_flags
 from respkv.config import Option, options
 from respkv.config.redis import as_text
+from respkv.config.redis_directives import redis_only
 from respkv.config.tree import ENGINES
 from respkv.config.typed import password_option, shown_name
 from respkv.config.values import Choice
@@ -305,12 +307,22 @@ def run(words: Sequence[str]) -> int:
         return refuse(redacted(reason, words))
     except UnknownOptionError as error:
         return refuse(redacted(_url_advice(error, words) or _password_advice(error, words) or str(error), words))
+    except UnknownCommandError as error:
+        return refuse(redacted(_server_advice(words[0]) or str(error), words))
     except CycloptsError as error:
         return refuse(redacted(str(error), words))
     except ClientError as error:
         print_error(with_login_hint(str(error)))
         return 1
     return result if isinstance(result, int) else 0
+
+
+def _server_advice(first_word: str) -> str | None:
+    """Names the missing command if the command line starts with a node's flag, as that of redis-server does."""
+    flag = first_word.partition("=")[0]
+    if flag in known_flags() or (flag.startswith("--") and flag[2:] in redis_only()):
+        return f"{flag}: a command must come first; to start a node, put its options after `respkv server`"
+    return None
 
 
 def _url_advice(error: UnknownOptionError, words: Sequence[str]) -> str | None:

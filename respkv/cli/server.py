@@ -16,13 +16,17 @@ from respkv.config.environment import CONFIG_VARIABLE
 EXTRA_FLAGS: Final = ("--config", "--cluster-nodes")
 
 
+def known_flags() -> set[str]:
+    return {option.flag for option in options().values()}.union(EXTRA_FLAGS)
+
+
 def plain_flags(words: Sequence[str]) -> dict[str, str] | None:
     """Parses `words` if they are known flags, each given once as `--name value` or `--name=value`.
 
     Returns None for anything else, which is left to the full argument parser in `respkv.cli.commands`. Importing that
     module takes longer than starting a node.
     """
-    known = {option.flag for option in options().values()}.union(EXTRA_FLAGS)
+    known = known_flags()
     found: dict[str, str] = {}
     rest = iter(words)
     for word in rest:

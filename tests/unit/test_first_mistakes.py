@@ -65,6 +65,30 @@ def test_the_address_flags_of_other_tools_point_to_url(line: str, url: str, caps
     assert capsys.readouterr().err.endswith(f" as --url {url}\n")
 
 
+@pytest.mark.parametrize("line", ["--port 7000", "--requirepass=hunter2", "--appendonly yes", "--config respkv.toml"])
+def test_a_nodes_flag_without_a_command_points_to_server(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(line.split()) == 2
+    error = capsys.readouterr().err
+    assert error.endswith("put its options after `respkv server`\n")
+    assert "hunter2" not in error
+
+
+def test_a_mistyped_command_is_corrected(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["imprt"]) == 2
+    assert 'Did you mean "import"?' in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("flags", "url"), [([], "HOST:PORT"), (["--url", "redis://:hunter2@127.0.0.1:1"], "redis://127.0.0.1:1")]
+)
+def test_restoring_a_file_points_to_import(
+    tmp_path: Path, flags: list[str], url: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (file := tmp_path / "backup.rdb").touch()
+    assert main(["restore", str(file), *flags]) == 2
+    assert capsys.readouterr().err.endswith(f"respkv import {file} --url {url}`\n")
+
+
 def test_a_command_without_url_does_not_point_to_it(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", "data", "--port", "7001"]) == 2
     assert "--url" not in capsys.readouterr().err
