@@ -135,6 +135,71 @@ class NodeParts:
     on_client_fault: Callable[[Connection, Exception], None]
 
 
+class EventComponents:
+    """The components that deliver pub/sub messages, invalidations, keyspace notifications and MONITOR lines."""
+
+    def __init__(
+        self,
+        node: NodeParts,
+        router: SlotRouter,
+        cluster_view: ViewRouter,
+        clients: ClientRegistry,
+        outbox: Outbox,
+        channels: Channels,
+        *,
+        run_id: str,
+        before_copying_counts: Callable[[int], None],
+    ) -> None:
+        handles, messenger, clock, tunables = node.handles, node.messenger, node.clock, node.tunables
+        self.peer_messages = messages = PeerMessages(messenger, clock, tunables)
+        self.messaging = Messaging(channels, messages, before_copying_counts, self._sources)
+        self.tracking = Tracking(clients, outbox, router.shard_of_slot, len(handles), run_id[:16])
+        self.feed = Feed(
+            messenger.node, handles, messages, self.tracking, clock, tunables, on_subscription=self._update_subscription
+        )
+        misses = partial(clients.set_slow_path, slow_path.MISS_EVENTS)
+        self.notifier = Notifier(handles, channels, messenger, messages, self.feed, misses, cluster_view.is_replica_of)
+        self.sequences = PushSequences(
+            handles, messenger, messages, self.messaging, self.notifier, channels, self.tracking
+        )
+        self.monitors = Monitors(outbox, partial(clients.set_slow_path, slow_path.MONITORED), clock)
+        self.script_flushes = ScriptFlushLog(handles, messenger)
+        self.held_replies = HeldReplies(handles, messenger)
+
+    def _sources(self) -> set[str]:
+        return self.notifier.sources()
+
+    def _update_subscription(self) -> None:
+        self.notifier.update_subscription()
+
+
+class ResourceComponents:
+    """The components that watch the node's load, memory and disk, and report its condition to the other nodes."""
+
+    def __init__(
+        self, config: Live, node: NodeParts, replicas: LocalReplicas, clients: ClientRegistry, timekeeper: Timekeeper
+    ) -> None:
+        name, clock = config.config.node, node.clock
+        self.overload = OverloadMonitor(node.budget.stats, node.peers.links, clock)
+        self.evictor = Evictor(node.handles, replicas, node.messenger, timekeeper.latency.note, clock)
+        self.disk_space = DiskSpaceMonitor(config, node.disk, node.handles, lambda: node.journal.is_full)
+        self.degradation = Degradation(name, node.replicas, self.disk_space, self.evictor, clock)
+        self.facts = FactCollector(
+            name, node.replicas, node.maps, self.degradation, lambda: clients.in_cluster_view, clock
+        )
+
+
+class BackupComponents:
+    """The components that serve exports and continuous backups."""
+
+    def __init__(self, config: Live, node: NodeParts, clients: ClientRegistry) -> None:
+        file, clock = config.config.dir / "journal" / "archivers", node.clock
+        self.snapshots = BackupSnapshots()
+        self.exports = Exports(node.worker, clock, node.tunables)
+        self.archivers = Archivers(file, clients, worker=node.worker, disk=node.disk, clock=clock, unix_ms=node.unix_ms)
+        self.log_pages = LogPages(node.replicas, node.maps, self.archivers, node.cluster_id, clock, node.unix_ms)
+
+
 class ServerComponents:
     """Owns the components that all connections of a node share. No component imports this class.
 
@@ -147,36 +212,37 @@ class ServerComponents:
     def __init__(self, config: Live, node: NodeParts, connect: Callable[[], Connection]) -> None:
         self.config = config
         self.node = config.config.node
-        self.maps, self.handles, self.journal, self.peers = node.maps, node.handles, node.journal, node.peers
+        self.maps, self.handles, self.peers, self.messenger = node.maps, node.handles, node.peers, node.messenger
+        self.clock, self.budget = node.clock, node.budget
+        self._parts = node
         self.replicas = LocalReplicas()
-        self.control = node.control
-        self.clock = clock = node.clock
-        self.budget = node.budget
-        self.messenger = node.messenger
-        self._tunables = node.tunables
-        self._on_fault = node.on_client_fault
-        self.process = ProcessInfo(clock)
-        self.snapshots = BackupSnapshots()
-        self.cursors = Cursors(node.tunables)
-        self.exports = Exports(node.worker, clock, node.tunables)
+        self.process = ProcessInfo(self.clock)
         self.debug_flags = DebugFlags()
-        self.stats = Stats(clock)
+        self.stats = Stats(self.clock)
         self.migration_stats = MigrationStats()
-        self.timekeeper = Timekeeper(self.stats, clock)
-        self.overload = OverloadMonitor(self.budget.stats, self.peers.links, clock)
-        self._build_routing()
-        self._build_clients(node.wake)
-        self._build_events()
-        self._build_dispatch(node.wake)
+        self.timekeeper = Timekeeper(self.stats, self.clock)
+        self._build_routing(node)
+        self._build_clients(node)
+        self.events = EventComponents(
+            node,
+            self.router,
+            self.cluster_view,
+            self.clients,
+            self.outbox,
+            self.channels,
+            run_id=self.process.run_id,
+            before_copying_counts=self._before_copying_counts,
+        )
+        self._build_dispatch(node)
+        self.resources = ResourceComponents(config, node, self.replicas, self.clients, self.timekeeper)
         self._build_control(node)
-        self._build_backup(node)
+        self.backup = BackupComponents(config, node, self.clients)
         self.relay = Relay(config, self.messenger, clients=self.clients, connect=connect, user_named=self._user_named)
         self.services = self._list_services()
-        self.metric_sources = self._metric_sources(node)
-        self.handlers = Handlers(self.timekeeper, self._handler_components())
-        self.runner = self._make_runner()
+        self._build_commands(node)
 
     def _list_services(self) -> list[Service]:
+        replicas = self._parts.replicas
         return [
             self.messenger,
             self.capabilities,
@@ -184,45 +250,45 @@ class ServerComponents:
             self.acks,
             self.syncs,
             self.waiter_nodes,
-            self.peer_messages,
-            self.messaging,
+            self.events.peer_messages,
+            self.events.messaging,
             self.cross_shard,
             self.migrations,
-            self.feed,
-            self.notifier,
-            self.sequences,
-            self.script_flushes,
-            self.held_replies,
+            self.events.feed,
+            self.events.notifier,
+            self.events.sequences,
+            self.events.script_flushes,
+            self.events.held_replies,
             self.pause,
             self.sentinel,
             self.relay,
-            self.evictor,
+            self.resources.evictor,
             self.shared_users,
             self.changes,
             self.verifier,
-            self.missing_entries,
-            self.log_holds,
-            self.repairs,
+            MissingEntries(replicas, self.messenger, self.clock),
+            LogHolds(replicas, self.messenger),
+            Repairs(replicas, self.messenger, self.verifier, self.clock),
         ]
 
-    def _metric_sources(self, node: NodeParts) -> MetricSources:
+    def _metric_sources(self, node: NodeParts, cursors: Cursors) -> MetricSources:
         return MetricSources(
             access=self.access,
             acks=self.acks,
-            archivers=self.archivers,
+            archivers=self.backup.archivers,
             changes=self.changes,
             channels=self.channels,
             clients=self.clients,
             clock=self.clock,
             config=self.config,
             cross_shard=self.cross_shard.stats,
-            cursors=self.cursors,
+            cursors=cursors,
             disk=node.disk,
-            evictor=self.evictor,
+            evictor=self.resources.evictor,
             fetch_pool=node.fetch_pool,
-            journal=self.journal,
+            journal=node.journal,
             migration=self.migration_stats,
-            overload=self.overload,
+            overload=self.resources.overload,
             pause=self.pause,
             peers=self.peers,
             handles=self.handles,
@@ -231,38 +297,40 @@ class ServerComponents:
             reported_version=self.reported_version,
             router=self.router,
             stats=self.stats,
-            tracking=self.tracking,
+            tracking=self.events.tracking,
             traffic=self.traffic,
             verifier=self.verifier,
             node=self.node,
             process=self.process,
         )
 
-    def _handler_components(self) -> dict[type, object]:
+    def _handler_components(
+        self, node: NodeParts, cursors: Cursors, hooks: Hooks, cross_shard_route: CrossShardRoute
+    ) -> dict[type, object]:
         """Returns the components that a command handler may declare as parameters, by class."""
         return {type(service): service for service in self.services} | {
             Access: self.access,
-            Archivers: self.archivers,
-            BackupSnapshots: self.snapshots,
+            Archivers: self.backup.archivers,
+            BackupSnapshots: self.backup.snapshots,
             Channels: self.channels,
             ClientRegistry: self.clients,
             Clock: self.clock,
             ViewRouter: self.cluster_view,
-            CrossShardRoute: self.cross_shard_route,
-            Cursors: self.cursors,
+            CrossShardRoute: cross_shard_route,
+            Cursors: cursors,
             Cuts: self.cross_shard.cuts,
             DebugFlags: self.debug_flags,
-            Exports: self.exports,
+            Exports: self.backup.exports,
             Gate: self.gate,
-            Hooks: self.hooks,
-            Journal: self.journal,
+            Hooks: hooks,
+            Journal: node.journal,
             Live: self.config,
             LocalReplicas: self.replicas,
-            LogPages: self.log_pages,
+            LogPages: self.backup.log_pages,
             MapStore: self.maps,
             MetricSources: self.metric_sources,
-            Monitors: self.monitors,
-            NodeControl: self.control,
+            Monitors: self.events.monitors,
+            NodeControl: node.control,
             Outbox: self.outbox,
             Peers: self.peers,
             ProcessInfo: self.process,
@@ -272,11 +340,11 @@ class ServerComponents:
             Stalls: self.stalls,
             Stats: self.stats,
             Timekeeper: self.timekeeper,
-            Tracking: self.tracking,
-            Tunables: self._tunables,
+            Tracking: self.events.tracking,
+            Tunables: node.tunables,
         }
 
-    def _build_routing(self) -> None:
+    def _build_routing(self, node: NodeParts) -> None:
         topology, handles, messenger = self.maps.current.topology, self.handles, self.messenger
         self.capabilities = Capabilities(self.maps, messenger)
         self.endpoints = Endpoints(topology, messenger, self._sentinel_master)
@@ -284,14 +352,14 @@ class ServerComponents:
             topology, self.node, handles, self.peers.links, self.endpoints.moved, self.capabilities.expects_transactions
         )
         self.cluster_view = ViewRouter(router)
-        self.acks = Acks(handles, messenger, self._tunables)
+        self.acks = Acks(handles, messenger, node.tunables)
         self.stale_reads = StaleReads(handles, self.clock)
         self.waiter_nodes = WaiterNodes(handles, messenger)
 
-    def _build_clients(self, wake: Callable[[], None]) -> None:
+    def _build_clients(self, node: NodeParts) -> None:
         self.limits = Limits()
-        self.writer = ReplyWriter(self.stats, wake)
-        self.outbox = Outbox(wake, self.budget, self._before_slow_delivery)
+        self.writer = ReplyWriter(self.stats, node.wake)
+        self.outbox = Outbox(node.wake, self.budget, self._before_slow_delivery)
         self.clients = ClientRegistry(
             self.config,
             self.stats,
@@ -303,7 +371,7 @@ class ServerComponents:
             on_remove=self._release,
             probe_response=lambda args: probes.response_to(args, self.readiness, is_full=True),
         )
-        self.client_limits = ClientLimits(self.clients, self._tunables)
+        self.client_limits = ClientLimits(self.clients, node.tunables)
         self.traffic = Traffic(self.clients.activity, self.peers, self.clock)
         self.channels = Channels(self.outbox)
         self.access = Access(
@@ -315,40 +383,11 @@ class ServerComponents:
         )
         self.gate = Gate(self.maps, self.handles, self.clients, self.migration_stats, self.clock)
 
-    def _build_events(self) -> None:
-        clients, handles = self.clients, self.handles
-        self.peer_messages = messages = PeerMessages(self.messenger, self.clock, self._tunables)
-        self.messaging = Messaging(self.channels, messages, self._before_copying_counts, self._event_sources)
-        run_id = self.process.run_id
-        self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(handles), run_id[:16])
-        self.feed = Feed(
-            self.node,
-            handles,
-            messages,
-            self.tracking,
-            self.clock,
-            self._tunables,
-            on_subscription=self._update_subscription,
-        )
-        misses = partial(clients.set_slow_path, slow_path.MISS_EVENTS)
-        self.notifier = Notifier(
-            handles, self.channels, self.messenger, messages, self.feed, misses, self.cluster_view.is_replica_of
-        )
-        self.sequences = PushSequences(
-            handles, self.messenger, messages, self.messaging, self.notifier, self.channels, self.tracking
-        )
-        self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED), self.clock)
-        self.script_flushes = ScriptFlushLog(handles, self.messenger)
-        self.held_replies = HeldReplies(handles, self.messenger)
-        self.pause = Pause(messages, self._pause_changed, self.clock)
-
-    def _event_sources(self) -> set[str]:
-        return self.notifier.sources()
-
-    def _build_dispatch(self, wake: Callable[[], None]) -> None:
+    def _build_dispatch(self, node: NodeParts) -> None:
         config, router = self.config.config, self.router
+        self.pause = Pause(self.events.peer_messages, self._pause_changed, self.clock)
         self.cross_shard = CrossShard(
-            self.handles, lambda: router.ownership, self.messenger, router.is_reachable, self.sequences
+            self.handles, lambda: router.ownership, self.messenger, router.is_reachable, self.events.sequences
         )
         self.renamed = RenamedCommands(renamed(config.rename_command))
         if not config.enable_scripts:
@@ -357,56 +396,61 @@ class ServerComponents:
         self.readiness = Readiness(
             config, self.router.topology.live_shards, self.handles, self.peers.links, self.access, self.clock
         )
-        self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
-        self.shares = TimeSlices(self.budget, wake, self._on_fault)
-        self.stalls = Stalls(self.handles, self.peers.flush, self.shares, self.clock, self._tunables)
-        self.cross_shard_route = CrossShardRoute(
+        self.shares = TimeSlices(self.budget, node.wake, node.on_client_fault)
+        self.stalls = Stalls(self.handles, self.peers.flush, self.shares, self.clock, node.tunables)
+
+    def _build_commands(self, node: NodeParts) -> None:
+        """Builds the command handlers and the routes to them, which use most other components."""
+        cursors = Cursors(node.tunables)
+        hooks = Hooks(self.pause, self.events.tracking, self.events.monitors, self.replicas)
+        cross_shard_route = CrossShardRoute(
             self.router,
             self.cross_shard,
             self.gate,
             self.capabilities.has_transactions,
             self.clock,
-            self.notifier.reports_writes,
+            self.events.notifier.reports_writes,
         )
-
-    def _make_runner(self) -> CommandRunner:
+        self.metric_sources = self._metric_sources(node, cursors)
+        self.handlers = Handlers(self.timekeeper, self._handler_components(node, cursors, hooks, cross_shard_route))
         self.order = Order(
             self.router,
-            self.notifier.reports_writes,
-            lambda args: self.messaging.has_subscribers and self.hooks.script_may_publish(args),
+            self.events.notifier.reports_writes,
+            lambda args: self.events.messaging.has_subscribers and hooks.script_may_publish(args),
         )
         general = GeneralRoute(
             order=self.order,
-            cross_shard=self.cross_shard_route,
+            cross_shard=cross_shard_route,
             view=self.cluster_view,
             config=self.config,
             router=self.router,
             gate=self.gate,
             access=self.access,
-            hooks=self.hooks,
+            hooks=hooks,
             timekeeper=self.timekeeper,
             readiness=self.readiness,
             renamed=self.renamed,
             handlers=self.handlers,
-            cursors=self.cursors,
+            cursors=cursors,
             stale_reads=self.stale_reads,
             versions=VersionCheck(self.capabilities, self.handles[0].timeout_s, self.clock),
         )
-        batched = BatchedRoute(self.cross_shard_route, self.order, self.hooks, self.timekeeper, self.renamed)
+        batched = BatchedRoute(cross_shard_route, self.order, hooks, self.timekeeper, self.renamed)
         self.maps.watch(batched.follow)
-        planner = Planner(batched, general, self.cross_shard_route, self.order, self.handlers, self.timekeeper)
-        return CommandRunner(
-            batched, planner, general, self.tracking, self.writer, self.shares, self.timekeeper, self._on_fault
+        planner = Planner(batched, general, cross_shard_route, self.order, self.handlers, self.timekeeper)
+        self.runner = CommandRunner(
+            batched,
+            planner,
+            general,
+            self.events.tracking,
+            self.writer,
+            self.shares,
+            self.timekeeper,
+            node.on_client_fault,
         )
 
     def _build_control(self, node: NodeParts) -> None:
         config, maps, handles, messenger, clock = self.config, self.maps, self.handles, self.messenger, self.clock
-        self.evictor = Evictor(handles, self.replicas, messenger, self.timekeeper.latency.note, clock)
-        self.disk_space = DiskSpaceMonitor(config, node.disk, handles, lambda: node.journal.is_full)
-        self.degradation = Degradation(self.node, node.replicas, self.disk_space, self.evictor, clock)
-        self.facts = FactCollector(
-            self.node, node.replicas, maps, self.degradation, lambda: self.clients.in_cluster_view, clock
-        )
         self.shared_users = SharedUsers(
             self.access,
             handles[users.SHARD],
@@ -457,9 +501,6 @@ class ServerComponents:
         self.verifier = Verifier(
             config, handles, node.replicas, messenger, worker=node.worker, clock=clock, unix_ms=node.unix_ms
         )
-        self.missing_entries = MissingEntries(node.replicas, messenger, clock)
-        self.log_holds = LogHolds(node.replicas, messenger)
-        self.repairs = Repairs(node.replicas, messenger, self.verifier, clock)
         self.sentinel: Sentinel = Sentinel(
             config,
             maps=maps,
@@ -473,13 +514,6 @@ class ServerComponents:
             clock=clock,
         )
 
-    def _build_backup(self, node: NodeParts) -> None:
-        file = self.config.config.dir / "journal" / "archivers"
-        self.archivers = Archivers(
-            file, self.clients, worker=node.worker, disk=node.disk, clock=self.clock, unix_ms=node.unix_ms
-        )
-        self.log_pages = LogPages(node.replicas, node.maps, self.archivers, node.cluster_id, self.clock, node.unix_ms)
-
     # -- calls from a component to one that is built after it
 
     def _user_named(self, name: bytes) -> User | None:
@@ -489,7 +523,7 @@ class ServerComponents:
         return self.sentinel.replica_of(client)
 
     def _before_copying_counts(self, count: int) -> None:
-        if count >= self._tunables.slow_arguments:
+        if count >= self._parts.tunables.slow_arguments:
             self.stalls.renew()
 
     def _before_slow_delivery(self, is_long: bool) -> None:
@@ -498,11 +532,9 @@ class ServerComponents:
         else:
             self.stalls.renew()
 
-    def _update_subscription(self) -> None:
-        self.notifier.update_subscription()
-
     def _extend_report(self, report: Report) -> Report:
-        report = self.facts.extend_report(self.degradation.extend_report(report), self.changes.view())
+        report = self.resources.degradation.extend_report(report)
+        report = self.resources.facts.extend_report(report, self.changes.view())
         for component in (self.stale_reads, self.syncs, self.migrations, self.reported_version):
             report = component.extend_report(report)
         return report
@@ -515,16 +547,16 @@ class ServerComponents:
         if session.subscriptions is not None:
             self.stalls.before_unsubscribing(session.subscriptions)
             self.channels.leave(connection)
-            self.messaging.send_changes()
+            self.events.messaging.send_changes()
         if session.tracker is not None:
-            self.tracking.turn_off(connection)
+            self.events.tracking.turn_off(connection)
         if session.monitors:
-            self.monitors.remove(connection)
+            self.events.monitors.remove(connection)
 
     def _release(self, connection: Connection) -> None:
         self.outbox.forget(connection)
         self.traffic.gone(connection)
-        self.snapshots.release(connection.session.id)
+        self.backup.snapshots.release(connection.session.id)
         self.access.passwords.forget(connection.session)
         self.gate.forget(connection)
         self.pause.forget(connection)

@@ -36,16 +36,15 @@ class Server(ServerComponents):
 
     def __init__(self, config: Live, node: NodeParts) -> None:
         super().__init__(config, node, partial(self.connect, False))
-        self._opened_replicas = node.replicas
         self._known_shards = len(self.handles)
         self._client_ids = ClientIds(self.node, (node.incarnation, self.process.started_at))
         config.watch(self._configure)
 
     def start(self) -> None:
         """Starts using the replicas that the node has opened. Call it once, after the first `follow`."""
-        self.replicas.extend(self._opened_replicas.values())
+        self.replicas.extend(self._parts.replicas.values())
         self._configure(self.config.config)
-        self.shared_users.start(self._opened_replicas.get(users.SHARD))
+        self.shared_users.start(self._parts.replicas.get(users.SHARD))
 
     # -- configuration
 
@@ -56,9 +55,9 @@ class Server(ServerComponents):
         self.reported_version.update()
         self.writer.short_doubles = has_short_doubles(self.reported_version.current)
         self.outbox.limit = config.client_output_buffer.pubsub
-        self.notifier.configure(config.notify_keyspace_events)
-        self.tracking.keys_max = config.tracking_table_max_keys
-        self.tracking.evict()
+        self.events.notifier.configure(config.notify_keyspace_events)
+        self.events.tracking.keys_max = config.tracking_table_max_keys
+        self.events.tracking.evict()
         self.runner.pending_bytes_max = config.pending_bytes_max
         self.order.ordered_pipelines = config.ordered_pipelines
         self.timekeeper.configure(config)
@@ -67,7 +66,7 @@ class Server(ServerComponents):
         for handle in self.handles:
             handle.timeout_s = config.cluster_timeout_ms / 1000
         self.clients.set_slow_path(slow_path.TIMED, self.timekeeper.exact)
-        self.evictor.configure(config)
+        self.resources.evictor.configure(config)
         self.endpoints.configure(config)
         self.client_limits.configure(config)
 
@@ -91,7 +90,7 @@ class Server(ServerComponents):
             self.handles[shard.id].leadership.is_shard_removed = shard.is_removed
         router.follow(topology)
         self._client_ids.follow(cluster_map.node_ids)
-        self.tracking.follow(router.shard_of_slot, len(self.handles))
+        self.events.tracking.follow(router.shard_of_slot, len(self.handles))
         self.readiness.follow(cluster_map)
         added, self._known_shards = self.handles[self._known_shards :], len(self.handles)
         for service in self.services:
@@ -110,7 +109,7 @@ class Server(ServerComponents):
 
         self.gate.reroute_blocked(slots)  # in case this node has missed the gate
         self.channels.drop_shard_channels(has_left)
-        self.messaging.send_changes()
+        self.events.messaging.send_changes()
 
     # -- called by the shards and their owner
 
@@ -123,16 +122,18 @@ class Server(ServerComponents):
             access=self.access,
             renamed=self.renamed,
             timekeeper=self.timekeeper,
-            monitors=self.monitors,
-            messages=ScriptMessages(self.channels, self.messaging, self.sequences, self.cross_shard.coordinator),
+            monitors=self.events.monitors,
+            messages=ScriptMessages(
+                self.channels, self.events.messaging, self.events.sequences, self.cross_shard.coordinator
+            ),
             debug_flags=self.debug_flags,
             handlers=self.handlers,
         )
         return ServerHooks(
             on_slow=self.timekeeper.applied_slowly,
             on_script_flush=partial(log_script_flush, shard),
-            on_forwarded_flush=partial(self.script_flushes.notify, shard),
-            on_proposed=partial(self.held_replies.on_proposed, shard),
+            on_forwarded_flush=partial(self.events.script_flushes.notify, shard),
+            on_proposed=partial(self.events.held_replies.on_proposed, shard),
             on_deliveries=self.waiter_nodes.on_deliveries,
             participant=self.cross_shard.participant_of(shard),
             step_down_recipients=self._step_down_recipients,
@@ -153,9 +154,10 @@ class Server(ServerComponents):
         return [name for name in peers.links if peers.version_of(name) >= MEMBERSHIP_VERSION]
 
     def _needed_by_archivers(self, shard: int, base_index: int) -> int | None:
-        if self.degradation.is_degraded or not self.disk_space.has_surplus:  # a backup must never cost availability
+        # A backup must never cost availability.
+        if self.resources.degradation.is_degraded or not self.resources.disk_space.has_surplus:
             return None
-        return self.archivers.needed_after(shard, base_index)
+        return self.backup.archivers.needed_after(shard, base_index)
 
     def restore(self, command: list[bytes]) -> None:
         """Sends `command`, which pushes back an undelivered element, to the shard that owns its key."""
@@ -170,7 +172,7 @@ class Server(ServerComponents):
         replicas = [other for other in self.replicas if other.shard.id != shard]
         if replica is None:
             dropped = self.replicas.of(shard)
-            self.log_pages.keep_unstored(dropped)
+            self.backup.log_pages.keep_unstored(dropped)
             lookups = dropped.machine.lookups  # the node's counters must not go backwards
             self.stats.hits += lookups.hits
             self.stats.misses += lookups.misses
@@ -220,18 +222,18 @@ class Server(ServerComponents):
         self.runner.tick()
         self.shares.tick()
         self.budget.tick()
-        self.overload.tick()
+        self.resources.overload.tick()
         self.clients.capacity.tick()
-        self.disk_space.poll()
+        self.resources.disk_space.poll()
         self.cluster_view.observe()
         observe_load(self.handles)
         if not self.debug_flags.cron_paused:
-            self.evictor.poll()
-            self.tracking.tick()
+            self.resources.evictor.poll()
+            self.events.tracking.tick()
             self.remove_expired()
         view = self.changes.view()
-        self.degradation.tick(view)
-        self.facts.tick(view)
+        self.resources.degradation.tick(view)
+        self.resources.facts.tick(view)
         self.stale_reads.tick(view)
         if self.reported_version.update():
             self._configure(self.config.config)
@@ -239,12 +241,12 @@ class Server(ServerComponents):
 
     def maintain(self) -> None:
         """Disconnects idle and slow clients, and samples the statistics. The node calls this twice per second."""
-        self.clients.close_idle(exempt=self.snapshots)  # an export reads its snapshots one after the other
+        self.clients.close_idle(exempt=self.backup.snapshots)  # an export reads its snapshots one after the other
         self.outbox.tick()
         self.stats.sample()
         self.client_limits.poll()
-        self.archivers.save_if_due()
-        self.log_pages.release_stored()
+        self.backup.archivers.save_if_due()
+        self.backup.log_pages.release_stored()
         self.access.passwords.expire()
 
     # -- one loop iteration
@@ -267,9 +269,9 @@ class Server(ServerComponents):
         The recipients of push messages are written to first, so that cache invalidations are sent before the write is
         acknowledged.
         """
-        if self.feed.caches:
-            self.feed.drop_former_leaders()
-        self.tracking.end_iteration()
+        if self.events.feed.caches:
+            self.events.feed.drop_former_leaders()
+        self.events.tracking.end_iteration()
         notified = self.outbox.move_to_connections()
         if notified:
             self.writer.prioritize(notified)

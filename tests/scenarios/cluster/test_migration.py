@@ -177,7 +177,7 @@ def test_a_cache_at_its_limit_accepts_writes_on_the_leader_of_a_new_shard() -> N
         Handovers(sim)
         sim.transfer(1, "b")
         assert sim.leader(0) == "a"
-        node, evictor = sim["b"].core, sim["b"].server.evictor
+        node, evictor = sim["b"].core, sim["b"].server.resources.evictor
         sim.act("b", lambda: evictor.configure(replace(node.config, max_data_bytes=1000)))
         sim.run(0.001)
         assert evictor.exceeded_s[1] > 0

@@ -48,7 +48,7 @@ def test_blocked_subscribed_and_caching_clients_follow_a_move(sim: Sim) -> None:
         sim.call(name, f"RPUSH queue:{name} job")
         assert client.reply() == [f"queue:{name}".encode(), b"job"]
     assert events.reply()[-1] == b"rpush"
-    assert sim.run_until(lambda: sim["a"].server.feed._sources[0])[0] == "b"
+    assert sim.run_until(lambda: sim["a"].server.events.feed._sources[0])[0] == "b"
     assert sim.call("b", ["EVAL", "return redis.call('PUBLISH', 'channel', 'text')", 0]) == 0
     infos = [sim.info(name, "respkv") for name in "abc"]
     assert [(info["replicas_held"], info["epoch"]) for info in infos] == [("0", "2"), ("1", "2"), ("0", "2")]

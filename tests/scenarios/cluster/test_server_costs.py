@@ -30,7 +30,7 @@ def test_a_client_id_filter_visits_only_that_client() -> None:
 
 def test_client_tracking_does_not_visit_the_prefixes_of_other_clients() -> None:
     with Sim(nodes=1) as sim:
-        prefixes = sim["a"].server.tracking._prefixes = CountingDict()
+        prefixes = sim["a"].server.events.tracking._prefixes = CountingDict()
         client, other = sim.client("a", protocol=3), sim.client("a", protocol=3)
         other.execute_command("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "a:", "PREFIX", "bb:")
         client.execute_command("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "ccc:")

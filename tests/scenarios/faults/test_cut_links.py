@@ -20,7 +20,7 @@ def write_to_all_shards(sim: Sim, through: str):
 
 def report_no_links(sim: Sim, names: str) -> None:
     for name in names:
-        sim[name].server.facts.extend_report = lambda report, _view: replace(report, unreachable=())
+        sim[name].server.resources.facts.extend_report = lambda report, _view: replace(report, unreachable=())
 
 
 @pytest.mark.ci_cases(1)

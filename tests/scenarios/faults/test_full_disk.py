@@ -102,7 +102,7 @@ def test_a_follower_that_the_data_has_outgrown_returns_after_keys_are_deleted(sh
         sim.run_until("snapshot_refused", on="c")
         assert not sim.events("damaged_files_removed") + sim.events("replica_files_removed")
         assert sim.call("c", ["DEL", *keys[5:]]) == len(keys) - 5
-        sim.run_until(lambda: not sim["c"].server.degradation.is_degraded, "c recovers", 300)
+        sim.run_until(lambda: not sim["c"].server.resources.degradation.is_degraded, "c recovers", 300)
         sim.assert_replicas_equal()
         assert all(replica.group.votes for replica in sim["c"].replicas.values())
 

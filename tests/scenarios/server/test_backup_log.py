@@ -97,7 +97,7 @@ def test_entries_that_are_not_committed_are_not_served() -> None:
 
 
 def test_a_node_without_a_cluster_id_asks_to_retry(sim: Sim, monkeypatch: pytest.MonkeyPatch) -> None:
-    pages = sim["a"].server.log_pages
+    pages = sim["a"].server.backup.log_pages
     monkeypatch.setattr(pages, "_maps", SimpleNamespace(current=SimpleNamespace(cluster="")))
     monkeypatch.setattr(pages, "_cluster_id", str)
     wire = sim.send("a", "BACKUP BEGIN 0", "BACKUP INFO", "BACKUP LOG 0 1")

@@ -54,9 +54,9 @@ def test_an_archiver_that_has_not_read_its_archive_keeps_the_previous_position(s
     sim.call("a", report(restorable_ms=5000, indexes={0: 3}))
     sim.call("a", report(run="next", problem="unreachable"))
     assert (fields(sim)["restorable_time"], fields(sim)["problem"]) == ("5", "unreachable")
-    assert sim["a"].server.archivers.needed_after(0, 1) == 3
+    assert sim["a"].server.backup.archivers.needed_after(0, 1) == 3
     sim.call("a", report(run="next", indexes={0: 4}))  # it is copying a new base
-    assert (fields(sim)["restorable_time"], sim["a"].server.archivers.needed_after(0, 1)) == ("5", 4)
+    assert (fields(sim)["restorable_time"], sim["a"].server.backup.archivers.needed_after(0, 1)) == ("5", 4)
 
 
 @pytest.mark.slow
@@ -105,7 +105,7 @@ def test_a_second_archiver_is_refused_while_the_first_is_connected_and_reports(s
 def test_the_least_recently_heard_archive_is_dropped(sim: Sim) -> None:
     for archive, index in zip("abcdae", (2, 1, 3, 4, 2, 5), strict=True):
         sim.call("a", report(archive=archive, indexes={0: index}))
-    assert sim["a"].server.archivers.needed_after(0, 1) == 2
+    assert sim["a"].server.backup.archivers.needed_after(0, 1) == 2
     assert sim.call("a", "BACKUP FORGET") == archivers.ARCHIVES_MAX
 
 

@@ -142,7 +142,7 @@ def publishing_between_writes(nodes: int = 3, shards: tuple[int, int] = (1, 0), 
 
 
 def nodes_with_parts(sim: Sim) -> str:
-    return "".join(name for name in sim.running if sim[name].server.sequences._parts)
+    return "".join(name for name in sim.running if sim[name].server.events.sequences._parts)
 
 
 @finds("sequence_not_awaited")

@@ -47,7 +47,7 @@ def test_the_user_needs_the_rights_for_the_relayed_command(sim: Sim) -> None:
 
 @pytest.mark.parametrize("end", ["client", "link", "destination"])
 def test_both_connections_end_together_and_release_the_snapshot(sim: Sim, end: str) -> None:
-    wire, snapshots = sim.connect("a"), sim["b"].server.snapshots
+    wire, snapshots = sim.connect("a"), sim["b"].server.backup.snapshots
     assert wire("CLUSTER RELAY b BACKUP BEGIN 1")
     assert isinstance(wire("CLUSTER RELAY b BACKUP READ 0 0"), bytes)
     [client] = snapshots

@@ -149,7 +149,7 @@ class Writer(ClientTask):
 
     def _silent_nodes(self) -> set[str]:
         """Returns the nodes that have not confirmed a request in time, although their link to its sender is open."""
-        return {name for node in self.world.up() for name in node.server.peer_messages._unresponsive}
+        return {name for node in self.world.up() for name in node.server.events.peer_messages._unresponsive}
 
     def _pipeline(self, session: Session) -> list[Request]:
         first = len(session.requests)
