@@ -213,4 +213,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum 237bd53686b9.
+# Generated from the Helm chart in conf/chart; checksum 1e44515df779.

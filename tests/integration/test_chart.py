@@ -203,6 +203,8 @@ class TestRendering:
             ({"shards": 101}, "shards"),
             ({"founders": 2}, "founders"),
             ({"storage": {"size": "10GB"}}, "size"),
+            ({"storage": {"size": 10}}, "such as 10Gi"),
+            ({"resources": {"requests": {"memory": "4Gi"}}}, "Raise resources.limits.memory"),
             (memory_limit("2gb"), "memory"),
             (memory_limit("512m"), "such as 2Gi"),
             ({"nodes": 2}, "below the 3 founders"),
@@ -214,6 +216,7 @@ class TestRendering:
             ({"podLabels": {"app.kubernetes.io/name": "a"}}, "Remove that label"),
             ({"options": {"max-memory-policy": "allkeys-lru"}}, "no option max-memory-policy"),
             ({"extraEnv": [{"name": "RESPKV_REQUIREPASS_FILE", "value": "a"}]}, "Use auth.existingSecret"),
+            ({"extraEnv": [{"name": "RESPKV_ENGINE", "value": "rocksdb"}]}, "Set it under options"),
             ({"extraEnv": [{"name": "DOMAIN", "value": "a"}]}, "Remove it from extraEnv"),
         ],
     )

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from respkv.config import Config
 from tests.released.version import CURRENT, LATEST
 from tests.support.chart import CHART
 from tests.support.cluster import wait_until
@@ -344,6 +345,27 @@ def test_tls_is_switched_only_while_all_nodes_are_stopped(namespace: Namespace) 
     namespace.wait_pods(3)
     assert uids(namespace.get("pvc")) == claims
     refused(namespace, saying="tls.enabled cannot change")
+
+
+def test_the_election_timeout_changes_only_while_all_nodes_are_stopped(namespace: Namespace) -> None:
+    default, longer = (f"options.election-timeout-ms={value}" for value in (Config().election_timeout_ms, 2000))
+    deploy(namespace)
+    namespace.wait_pods(3)
+    message = refused(namespace, longer, saying=default)
+    deploy(namespace, default)
+    run_remedy(namespace, message)
+    deploy(namespace, longer)
+    refused(namespace, saying=longer)
+
+
+def test_the_engine_changes_only_while_new_pods_are_paused(namespace: Namespace) -> None:
+    deploy(namespace)
+    refused(namespace, "options.engine=rocksdb", saying="options.engine=bitcask.*convert /data --to rocksdb")
+    namespace.patch("configmap", "respkv-maintenance", {"data": {"paused": "yes"}})
+    deploy(namespace, "options.engine=rocksdb")
+    namespace.patch("configmap", "respkv-maintenance", {"data": {"paused": None}})
+    refused(namespace, saying="options.engine=rocksdb")
+    deploy(namespace, "options.engine=rocksdb")
 
 
 def test_a_tls_secret_needs_the_ca_of_the_running_nodes(namespace: Namespace) -> None:

@@ -136,3 +136,23 @@
     {{- end -}}
   {{- end -}}
 {{- end -}}
+
+{{- /* Options that a restart of one pod at a time cannot change. The defaults are the server's. */ -}}
+{{- if $running -}}
+  {{- $env := dict -}}
+  {{- range $running.spec.containers }}{{ range .env }}{{ $_ := set $env .name .value }}{{ end }}{{ end -}}
+  {{- $options := .Values.options | default dict -}}
+  {{- $timeout := $env.RESPKV_ELECTION_TIMEOUT_MS | default 500 | int -}}
+  {{- if ne $timeout (get $options "election-timeout-ms" | default 500 | int) -}}
+    {{- fail (print "Nodes with different election timeouts cannot connect. Set options.election-timeout-ms=" $timeout
+        ", or " $stop) -}}
+  {{- end -}}
+  {{- $oldEngine := $env.RESPKV_ENGINE | default "bitcask" | lower -}}
+  {{- $newEngine := $options.engine | default "bitcask" | toString | lower -}}
+  {{- $maintenance := (lookup "v1" "ConfigMap" $namespace (print $name "-maintenance")).data | default dict -}}
+  {{- if and (ne $oldEngine $newEngine) (not (hasKey $maintenance "paused")) -}}
+    {{- fail (print "The engine must match the data. Set options.engine=" $oldEngine ". Or, with downtime, add the key "
+        "paused to the ConfigMap " $name "-maintenance, upgrade, delete the pods, run `respkv convert /data --to "
+        $newEngine "` in each, and remove the key.") -}}
+  {{- end -}}
+{{- end -}}

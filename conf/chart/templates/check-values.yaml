@@ -19,6 +19,14 @@
   {{- if lt (include "respkv.bytes" . | int64) (include "respkv.bytes" "128Mi" | int64) -}}
     {{- fail (print "resources.limits.memory is " . ", but a node needs at least 128Mi. Use a value such as 2Gi.") -}}
   {{- end -}}
+  {{- $request := ($.Values.resources.requests).memory | default . -}}
+  {{- if gt (include "respkv.bytes" $request | int64) (include "respkv.bytes" . | int64) -}}
+    {{- fail (print "The memory request exceeds the limit of " . ". Raise resources.limits.memory.") -}}
+  {{- end -}}
+{{- end -}}
+
+{{- if lt (include "respkv.bytes" .Values.storage.size | int64) (include "respkv.bytes" "1Mi" | int64) -}}
+  {{- fail (print "storage.size is " .Values.storage.size " bytes. Use a value such as 10Gi.") -}}
 {{- end -}}
 
 {{- if .Values.backup.enabled -}}
@@ -49,6 +57,8 @@
 {{- range .Values.extraEnv -}}
   {{- if has .name (list "POD_NAME" "POD_NAMESPACE" "DOMAIN" "RESPKVCLI_AUTH") -}}
     {{- fail (print "The chart sets the variable " .name ". Remove it from extraEnv.") -}}
+  {{- else if has .name (list "RESPKV_ENGINE" "RESPKV_ELECTION_TIMEOUT_MS") -}}
+    {{- fail (print "The chart cannot check " .name " in extraEnv. Set it under options.") -}}
   {{- else if hasPrefix "RESPKV_" .name -}}
     {{- $options = append $options (.name | trimPrefix "RESPKV_" | lower | replace "_" "-") -}}
   {{- end -}}
