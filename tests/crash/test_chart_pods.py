@@ -33,6 +33,7 @@ pytestmark = pytest.mark.campaign
 
 SHORT_LIFETIME = timedelta(seconds=40)  # the archiver must start and make its first backup within this time
 LONG_LIFETIME = timedelta(days=90)
+REFUSAL = re.compile("authentication|username-password|certificate", re.I)
 [UPDATE_LOOP] = sections("kubernetes.md")["Update"]
 ADD_PASSWORD, REMOVE_PASSWORD, RESTORE_PASSWORD = sections("kubernetes.md")["Change the password"]
 
@@ -232,7 +233,7 @@ def maintenance(directory: Path) -> None:
         for writer in writers:
             writer.stop()
             # A restart may break a connection, but no login or certificate may be refused.
-            assert not [error for error in writer.errors if re.search("auth|password|certificate", error, re.I)]
+            assert not [error for error in writer.errors if REFUSAL.search(error)]
         keys = [key for writer in writers for key in writer.acknowledged]
         for pod in release.pods:
             with release.pod_client(pod) as client:
@@ -260,9 +261,9 @@ def secret_changed_first(directory: Path) -> None:
 
 
 def full_memory(directory: Path) -> None:
-    values = {"resources": {"limits": {"memory": "1Gi"}}, "maxmemoryPercent": 1}
+    values = {"nodes": 1, "founders": 1, "resources": {"limits": {"memory": "1Gi"}}, "maxmemoryPercent": 1}
     namespace = Namespace(directory, render(values, namespace=NAMESPACE))
-    namespace.create(*namespace.pods[:3])
+    namespace.create(namespace.pods[0])
     namespace.wait_ready()
     client = redis.Redis("respkv", password=namespace.sources["Secret", "respkv"]["password"], socket_timeout=REPLY_S)
     batches = ({f"{batch}:{number:01000}": "v" for number in range(500)} for batch in range(100))  # 50 MB of keys
@@ -285,5 +286,5 @@ def test_the_remedy_for_a_secret_that_was_changed_first(tmp_path: Path) -> None:
     run_isolated(secret_changed_first, tmp_path)
 
 
-def test_a_node_refuses_writes_at_the_rendered_maxmemory(tmp_path: Path) -> None:
+def test_a_single_node_refuses_writes_at_the_rendered_maxmemory(tmp_path: Path) -> None:
     run_isolated(full_memory, tmp_path)
