@@ -17,6 +17,7 @@ from typing import Any, Final, Literal
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.collections.generations import SLICE_BYTES
 from respkv.keyspace.db import Db
+from respkv.keyspace.events import Observer
 from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
 from respkv.keyspace.suspension import ReadTooSlow, Suspender
@@ -189,7 +190,14 @@ class Machine:
         """
         now_ms = max(self.engine.clock_ms, now_ms)
         self._announce(now_ms, columns, result)
+        # Clients are served between the slices. A read would publish these events as its key misses.
+        observed = None if self.db.observer is None else self.db.observer.take()
         yield from self.engine.append_in_slices(index, term, now_ms, columns, body)
+        if (observer := self.db.observer) is not None:
+            if observed is None:  # the first tracking client has arrived meanwhile
+                self._observe_keys(observer, columns)
+            else:
+                observer.restore(observed)
         self.db.applied(columns, None if result is None else result.changes)
         self._applied(term, columns, result)
 
@@ -244,10 +252,13 @@ class Machine:
         if result is not None and result.observed is not None:
             observer.restore(result.observed)
         elif columns.fields or result is not None:  # commands ran elsewhere, or before the observer was set
-            is_flush = bool(columns.fields) and columns.fields[0] == CLEAR_FIELD
-            observer.before_apply(self.db.hidden.exclude(columns.keys), flushed=is_flush)
+            self._observe_keys(observer, columns)
         else:
             observer.before_encoded_puts(self.db, columns.keys)
+
+    def _observe_keys(self, observer: Observer, columns: Columns) -> None:
+        is_flush = bool(columns.fields) and columns.fields[0] == CLEAR_FIELD
+        observer.before_apply(self.db.hidden.exclude(columns.keys), flushed=is_flush)
 
     def _applied(self, term: int, columns: Columns, result: Result | None) -> None:
         self._read_at = _NEVER
