@@ -6,7 +6,7 @@
     python -m tests.sim mutations [name ...]   search for a seed that detects each bug that no scenario finds
     python -m tests.sim planted NAME           print the event log of a seed that detects this bug
 
-The exit status is 1 if an invariant is violated or a planted bug goes undetected.
+The exit status is 1 if an invariant is violated, a history is undecided, or a planted bug goes undetected.
 """
 
 from __future__ import annotations
@@ -40,20 +40,24 @@ def run_all(seeds: Iterable[int], seconds: float = float("inf")) -> int:
     """Runs seeds until the time is up, prints each failure and a summary, and returns the exit status."""
     end = time.monotonic() + seconds
     counts: Counter[str] = Counter()
-    done = operations = 0
+    excuses: Counter[str] = Counter()
+    done = operations = undecided = 0
     simulated_s = 0.0
     failed = []
     for seed in seeds:
         result = run(seed)
         done, operations, simulated_s = done + 1, operations + result.operations, simulated_s + result.seconds
         counts.update(result.counts)
+        excuses.update(result.excuses)
+        undecided += result.is_undecided
         if result.failure:
             failed.append(seed)
             print(result, flush=True)
         if time.monotonic() > end or len(failed) == FAILURES_MAX:
             break
-    totals = f"{done} seeds, {len(failed)} failed, {operations} operations, {simulated_s:.0f} simulated seconds"
-    print(f"{totals}: {_most_common(counts)}")
+    print(f"excuses: {_most_common(excuses) or 'none'}")
+    totals = f"{done} seeds, {len(failed)} failed ({undecided} undecided), {operations} operations"
+    print(f"{totals}, {simulated_s:.0f} simulated seconds: {_most_common(+counts)}")
     for seed in failed:
         print(f"replay a failure: python -m tests.sim replay {seed}")
     return int(bool(failed))

@@ -23,6 +23,7 @@ from respkv.peers.messages import CONTROL_KINDS
 from respkv.raft.messages import DISMISSAL
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S
 from respkv.shard.protocol.messages import FORWARDED, LATER, READ_DONE
+from tests.sim.checks.excuses import Cause
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -140,6 +141,11 @@ class Network:
             arrival = self._backlogs[backlog] = arrival + slow_s
         return arrival
 
+    def has_backlog(self, one: str, other: str) -> bool:
+        """Returns whether a large response holds back messages between two nodes."""
+        link = self.up.get((one, other))
+        return any(number == link and end > self._world.now for (_, number, _), end in self._backlogs.items())
+
     def _send(self, arrival: float, source: str, target: str, link: int, payload: bytes) -> None:
         node = self._world.nodes[target]
         self._world.at(arrival, node, partial(self._deliver, source, node, link, payload))
@@ -171,10 +177,10 @@ class Network:
             self._world.at(self._world.now + DEAD_AFTER_S, None, partial(self._detect_cut, one, other, link))
 
     def _detect_cut(self, one: str, other: str, link: int | None) -> None:
-        if link is not None and self.up.get((one, other)) == link and self._is_cut(one, other):
+        if link is not None and self.up.get((one, other)) == link and self.is_cut(one, other):
             self.unlink(one, other)
 
-    def _is_cut(self, one: str, other: str) -> bool:
+    def is_cut(self, one: str, other: str) -> bool:
         return (one, other) in self.cut or (other, one) in self.cut
 
     def partition(self, *groups: str, notice: bool, both: bool = True) -> None:
@@ -198,6 +204,7 @@ class Network:
         if self.up.pop((one, other), None) is None:
             return
         del self.up[other, one]
+        self._world.excuses.note(Cause.CLOSED_LINK, self._world.now, one, other)
         for name, peer in ((one, other), (other, one)):
             node = self._world.nodes[name]
             self._world.at(self._world.now, node, partial(node.link_down, peer))
@@ -207,7 +214,7 @@ class Network:
         world = self._world
         for one in world.names:
             for other in world.names:
-                should_dial = one < other and not self.linked(one, other) and not self._is_cut(one, other)
+                should_dial = one < other and not self.linked(one, other) and not self.is_cut(one, other)
                 if should_dial and self._may_connect(world.nodes[one], world.nodes[other]):
                     self._links += 1
                     self.up[one, other] = self.up[other, one] = self._links

@@ -33,6 +33,7 @@ from respkv.server.server import Server
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged, Failed
 from respkv.system.clock import Clock
+from tests.sim.checks.excuses import Cause
 from tests.sim.checks.invariants import Broken
 from tests.sim.disk import Image, Injected, ProcessDied, SimDisk
 from tests.sim.fetching import DiskReads, SimFetchPool
@@ -294,6 +295,7 @@ class SimNode:
         self.process_number += 1
         self.deferred = []
         self.world.event_log.record(self.name, "loses power" if power else "is killed")
+        self.world.excuses.note(Cause.NODE_DOWN, self.world.now, self.name)
         for other in self.world.names:
             if other != self.name:
                 self.world.network.unlink(self.name, other)

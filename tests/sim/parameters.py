@@ -81,11 +81,14 @@ COLD_FROM = 900_000_000  # the first of those seeds with cold reads
 SLOW_LINKS_FROM = 1_000_000_000  # the first of those seeds with large responses on slow links
 ORDER_FROM = 1_100_000_000  # the first seed that checks a connection's order
 OVERLOAD_FROM = 1_200_000_000  # the first seed in which commands take time
+READ_BURSTS_FROM = 1_300_000_000  # the first seed that may have simultaneous MGETs
 
 # The client tasks of those seeds (`tests.sim.workloads.connection_order`).
 MESSAGE_TASKS = ("writer", "writer", "subscriber", "subscriber", "poller")
 CACHE_TASKS = ("caching writer", "caching reader")
 QUEUE_TASKS = ("worker", "worker")
+EFFECT_TASKS = ("publisher", "publisher", "caching subscriber")
+NOTIFICATIONS = {"notify_keyspace_events": "E$"}  # the options that a "notified subscriber" needs
 
 LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -152,6 +155,7 @@ class Parameters:
     mib: int = 1 << 20  # replaces 1 MiB as the unit in which large values are chunked
     page_items: int = 512  # items per page of a collection
     kinds: tuple[str, ...] = ("string", "string", "counter", "append", "group")
+    burst_kinds: tuple[str, ...] = ()  # the kinds whose keys `tests.sim.workloads.read_bursts` reads
     cross_shard: bool = False  # clients start at cluster version 2, where commands are atomic across shards
     migrates: bool = False  # slots may move, so their ownership is checked
     part_rows: int = 4  # records per part of a migration
@@ -321,6 +325,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         parameters = replace(parameters, journal_idles=seed % 10 in {1, 2}, keydir=KEYDIRS[seed % 17 % 3])
         parameters = replace(parameters, spool_data_multiple=1.0 if seed % 13 < 4 else 100.0)
         parameters = _with_overload(_with_client_tasks(_with_other_families(parameters, seed), seed), seed)
+        parameters = _with_read_bursts(parameters, seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
@@ -592,11 +597,12 @@ def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
     rng = random.Random(f"order {seed}")
     if not (parameters.requests or parameters.cross_shard or parameters.keeps_link_cut):
         parameters = replace(parameters, shards=rng.choice((1, 2, 3, 3)))
+    notifies = random.Random(f"notifications {seed}").random() < 0.6
     return replace(
         parameters,
-        tasks=MESSAGE_TASKS + CACHE_TASKS + QUEUE_TASKS,
+        tasks=MESSAGE_TASKS + CACHE_TASKS + QUEUE_TASKS + EFFECT_TASKS + ("notified subscriber",) * notifies,
         task_think_s=rng.choice((0.3, 0.6) if parameters.requests else (0.05, 0.15)),
-        options={"ordered_pipelines": seed % 2 == 0},
+        options={"ordered_pipelines": seed % 2 == 0} | (NOTIFICATIONS if notifies else {}),
         clients=2,
         think_s=max(parameters.think_s, 0.05),
         kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),
@@ -629,6 +635,14 @@ def _with_overload(parameters: Parameters, seed: int) -> Parameters:
         tasks=parameters.tasks + ("slow sender",) * rng.choice((3, 6)),
         kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),
     )
+
+
+def _with_read_bursts(parameters: Parameters, seed: int) -> Parameters:
+    """Adds simultaneous MGETs to half of the seeds from `READ_BURSTS_FROM` on that have strings across shards."""
+    if seed < READ_BURSTS_FROM or seed % 61 % 2:
+        return parameters
+    strings = ("cross-shard string", "cross-shard expiring", "cross-shard counter")
+    return replace(parameters, burst_kinds=tuple(kind for kind in strings if kind in parameters.kinds))
 
 
 def _with_large_cluster(parameters: Parameters) -> Parameters:

@@ -13,6 +13,7 @@ from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.digest import digest
 from respkv.shard.replica.replica import Replica
 from respkv.storage.errors import Damaged
+from tests.sim.checks.excuses import Cause
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -30,6 +31,7 @@ class SimReplica(Replica):
 
     def __init__(self, host: SimNode, *args: Any, **options: Any) -> None:
         self.host = host
+        self._was_noted_as_leader = False
         super().__init__(*args, **options)
         self.group.core._SyncObj__otherNodes = SortedNodes(self.group.core._SyncObj__otherNodes)
         host.replicas[self.shard.id] = self
@@ -73,6 +75,9 @@ class SimReplica(Replica):
         super().role_changed()
         world = self.host.world
         world.invariants.role_changed(self)
+        if self.group.leader or self._was_noted_as_leader:
+            world.excuses.note(Cause.LEADER_CHANGE, world.now, self.host.name)
+        self._was_noted_as_leader = self.group.leader
         if self.group.leader:
             world.at(world.now, None, partial(world.elected, self.host))
 

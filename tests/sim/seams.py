@@ -240,20 +240,26 @@ def _read_order_seams(world: World) -> list[tuple[Any, str, Any]]:
 
 
 def _corruption_seams(world: World) -> list[tuple[Any, str, Any]]:
-    """Returns the patch that notes when a command meets corruption while no replica could take over."""
+    """Returns the patch that notes when a command fails on corruption that no available replica could repair."""
+
+    def lacks_intact_copy(handle: ShardHandle, key: bytes | None) -> bool:
+        parameters, group = world.parameters, handle.group
+        successors = able_successors(group) if handle.leads else []
+        if parameters.corrupts:
+            return world.corruption.has_hit_all(successors, handle.shard, key)
+        if successors or not handle.leads:
+            return False
+        # A follower cannot take over if it has halted, or if it needs a snapshot.
+        replicas = world.replicas_of(handle.shard)
+        lagging = {each.group.id for each in replicas if each.group.log.last_index < group.log.base_index}
+        reached = {name for name in group.other_voters if group.is_connected(name) and group.is_responsive(name)}
+        return parameters.fills_disks or parameters.degrades or (bool(reached) and reached <= lagging)
 
     def has_intact_copy(self: ShardHandle, corruption: Damaged) -> bool:
-        if self.leads and not able_successors(self.group):
-            world.lacked_successor_at = world.now
-            group, others = (
-                self.group,
-                [node.replicas[self.shard] for node in world.up() if self.shard in node.replicas],
-            )
-            lagging = {each.group.id for each in others if each.group.log.last_index < group.log.base_index}
-            reached = {name for name in group.other_voters if group.is_connected(name) and group.is_responsive(name)}
-            if reached and reached <= lagging:
-                world.reached_only_laggards_at = world.now
-        return ask(self, corruption)
+        waits = ask(self, corruption)
+        if not waits and lacks_intact_copy(self, corruption.key):
+            world.lacked_intact_copy_at = world.now
+        return waits
 
     ask = ShardHandle.has_intact_copy
     return [(ShardHandle, "has_intact_copy", has_intact_copy)]

@@ -17,10 +17,12 @@ from tests.sim.faults.corrupt_blocks import FILLERS
 from tests.sim.faults.legacy_journals import write_legacy_journals
 from tests.sim.faults.random_faults import inject_fault
 from tests.sim.faults.spools import SpoolFaults
+from tests.sim.faults.timeline import FaultSampler
 from tests.sim.parameters import choose
 from tests.sim.workloads.changes import Operator
 from tests.sim.workloads.clients import Client
 from tests.sim.workloads.connection_order import OrderWorkload
+from tests.sim.workloads.read_bursts import ReadBursts
 from tests.sim.world import World
 
 
@@ -37,6 +39,11 @@ class Result:
     operations: int
     seconds: float
     counts: dict[str, int]
+    excuses: dict[str, int]
+
+    @property
+    def is_undecided(self) -> bool:
+        return self.failure.startswith(final_checks.Undecided.__name__)
 
     def __str__(self) -> str:
         if not self.failure:
@@ -72,6 +79,7 @@ def run(seed: int, bias: dict[str, Any] | None = None, *, events: int = 150, nod
         len(history),
         world.now - 1000,
         dict(world.event_log.counts),
+        dict(world.excuses.counts),
     )
 
 
@@ -109,7 +117,10 @@ def _run(world: World) -> None:
     if parameters.preloads:
         _preload(world)
     if parameters.tasks:
+        FaultSampler(world).sample()
         world.order_workload = OrderWorkload(world)
+    if parameters.burst_kinds:
+        ReadBursts(world).send()
     operator = Operator(world)
     _inject_faults(world, operator)
     final_checks.run(world, operator)

@@ -89,7 +89,10 @@ FAMILIES = {
     "connection order": (
         ORDER_FROM + 23,
         12,
-        ("abandoned pop", "read after a message", "read after a write", "own write invalidated", "cache is current"),
+        (
+            *("abandoned pop", "read after a message", "read after a write", "own write invalidated"),
+            *("cache is current", "notification received", "invalidation received"),
+        ),
     ),
     "overload": (
         OVERLOAD_FROM + 12,

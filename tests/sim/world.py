@@ -21,8 +21,9 @@ from typing import TYPE_CHECKING, Any
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
+from tests.sim.checks.excuses import Excuses
 from tests.sim.checks.invariants import UNIX_S, Broken, InvariantChecker
-from tests.sim.checks.linearizable import History, Operation
+from tests.sim.checks.linearizable import History
 from tests.sim.checks.slot_ownership import SlotOwnership
 from tests.sim.checks.watch_check import WatchedExec
 from tests.sim.disk import ProcessDied
@@ -101,13 +102,10 @@ class World:
             (BlockCorruption, LostBlocks) if parameters.rocksdb_nodes else (Corruption, LostCopies)
         )
         self.corruption = on_a_majority(self) if parameters.loses_copies else on_a_minority(self)
-        self.lacked_successor_at = -1.0  # when a command last met corruption while no replica could take over
-        self.reached_only_laggards_at = -1.0  # likewise, because all reachable followers needed a snapshot
+        self.excuses = Excuses()
+        self.lacked_intact_copy_at = -1.0  # when a command last met corruption that no available replica could repair
         self.history = History()
         self.watched_execs: list[WatchedExec] = []
-        self.abandoned_pops: list[
-            Operation
-        ] = []  # blocking pops whose client left, so that their items are pushed back
         self.network = Network(self)
         self.clients: list[Client] = []
         self.workload = Workload(parameters)

@@ -18,7 +18,11 @@ from tests.sim.workloads.clients import idle_client
 from tests.sim.world import World
 
 RECOVERY_S = 30.0
-CHECK_STEPS_MAX = 50_000  # per group of keys
+CHECK_STEPS_MAX = 400_000  # per group of keys
+
+
+class Undecided(Exception):
+    """The linearizability check has reached its step limit. That is neither a pass nor the detection of a bug."""
 
 
 def run(world: World, operator: Operator) -> None:
@@ -161,16 +165,17 @@ def _check_history(world: World, last_reads: list[Operation]) -> None:
     operations = world.history.operations
     for violation in watch_check.violations(world.watched_execs, operations):
         raise Broken(violation)
-    for violation in list_check.violations(operations, last_reads):
+    for violation in list_check.violations(operations, last_reads, world.excuses):
         raise Broken(violation)
     if parameters.cross_shard:
         if not parameters.orders_pipelines:
             _note_shards(world)
         list_check.narrow_woken_pops(operations)
-    verdict = check(list_check.without_abandoned_pops(operations, world.abandoned_pops), steps_max=CHECK_STEPS_MAX)
-    world.event_log.counts["undecided"] += len(verdict.undecided)
+    verdict = check(operations, steps_max=CHECK_STEPS_MAX)
     if verdict.violations:
         raise Broken("\n\n".join(map(str, verdict.violations[:3])))
+    if verdict.undecided:
+        raise Undecided(str(verdict))
 
 
 def _note_shards(world: World) -> None:

@@ -13,6 +13,7 @@ no path reaches the end, the history has a violation.
 - An operation with an *unknown* outcome may take effect at any time after its invocation, or never. Those with equal
   arguments are interchangeable and only counted. Of two configurations that differ only in these counts, the one that
   has used fewer is kept.
+- An *abandoned* blocking pop has an unknown outcome. If it pops an item, it may push that back once, at any later time.
 - An operation that was *not applied* must have no effect. It is left out, so any effect that it had is a violation.
 - Concurrent operations of one `session` (a pipeline) must take effect in order, except for two that each use a single
   `shard`, and not the same one.
@@ -25,6 +26,10 @@ The work is bounded: a group that needs more than `steps_max` steps is reported 
 
 from __future__ import annotations
 
+import bisect
+import heapq
+import itertools
+import random
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -56,6 +61,7 @@ class Operation:
     reply: Any = None
     outcome: Outcome = "unknown"
     shard: Hashable = None
+    is_abandoned: bool = False  # its client has disconnected or got a timeout, while its node kept running
 
     def complete(self, at: float, reply: Any) -> None:
         """Records the reply: a value in the format of `model`, or a `Failure` whose code determines the outcome."""
@@ -200,8 +206,9 @@ class _StepLimit(Exception):
 
 
 Used = tuple[int, ...]
-Key = tuple[int, State, frozenset[int]]
-Node = tuple[int, State, frozenset[int], Used]
+Owed = tuple[model.Args, ...]  # the pushes that may undo the abandoned pops so far
+Key = tuple[int, State, frozenset[int], Owed]
+Node = tuple[int, State, frozenset[int], Owed, Used]
 
 
 def _at_most(one: Used, other: Used) -> bool:
@@ -262,9 +269,41 @@ class _Return:
     quiet: bool
 
 
+class _Frontier:
+    """The untried alternatives, by position in the history.
+
+    Unknown operations can be combined in too many ways to exhaust a dead end before backtracking. The search
+    therefore resumes at a random position, mostly a recent one, with the fewest `uses` of unknown operations there.
+    """
+
+    def __init__(self) -> None:
+        self.furthest = 0
+        self._heaps: dict[int, list[tuple[int, int, Iterator[Node]]]] = {}
+        self._positions: list[int] = []  # those with a heap, in order
+        self._newest_first = itertools.count(0, -1)
+        self._rng = random.Random(0)
+
+    def add(self, position: int, uses: int, nodes: Iterator[Node]) -> None:
+        self.furthest = max(self.furthest, position)
+        if position not in self._heaps:
+            bisect.insort(self._positions, position)
+        heapq.heappush(self._heaps.setdefault(position, []), (uses, next(self._newest_first), nodes))
+
+    def pop(self) -> Node | None:
+        """Returns an alternative, or None if all have been tried."""
+        while positions := self._positions:
+            back = int((len(positions) + 1) ** self._rng.random() ** 2)
+            heap = self._heaps[positions[-back]]
+            if node := next(heap[0][2], None):
+                return node
+            heapq.heappop(heap)
+            if not heap:
+                del self._heaps[positions.pop(-back)]
+        return None
+
+
 class _Search:
-    """The depth-first search of one group of keys. It applies operations as late, and unknown ones as rarely, as it
-    can."""
+    """The search of one group of keys. It applies operations as late, and unknown ones as rarely, as it can."""
 
     def __init__(self, keys: tuple[bytes, ...], operations: list[Operation], steps_max: int, *, expiry: bool) -> None:
         self._keys = keys
@@ -274,7 +313,7 @@ class _Search:
         self._args = [_as_served(each, anonymous[id(each)], operations) for each in self._operations]
         self._has_no_effect = [model.changes_nothing(operation.args, operation.reply) for operation in self._operations]
         self._steps_left = steps_max
-        self._class_args: list[tuple[bytes, ...]] = []
+        self._classes: list[tuple[model.Args, bool]] = []  # the arguments, and whether it is an abandoned pop
         self._returns = list(self._list_returns())
         self._seen: dict[Key, list[Used]] = {}
         self._cache: dict[tuple[State, tuple[bytes, ...]], list[tuple[State, Any]]] = {}
@@ -287,7 +326,7 @@ class _Search:
             if operation.outcome == "applied"
         ]
         lines: dict[Any, list[int]] = {}
-        classes: dict[tuple[bytes, ...], int] = {}
+        classes: dict[tuple[model.Args, bool], int] = {}
         available: list[int] = []
         quiet = True
         for _, is_return, number in sorted(events):
@@ -302,34 +341,40 @@ class _Search:
             elif operation.outcome == "applied":
                 lines.setdefault(line, []).append(number)
             else:
-                position = classes.setdefault(self._args[number], len(classes))
+                class_ = self._args[number], operation.is_abandoned and operation.args[0] in _POPS
+                position = classes.setdefault(class_, len(classes))
                 if position == len(available):
                     available.append(0)
-                    self._class_args.append(self._args[number])
+                    self._classes.append(class_)
                 available[position] += 1
 
     def run(self) -> Violation | None:
         """Returns the violation, or None if the group is linearizable. Raises _StepLimit."""
         start: State = (None,) * len(self._keys)
-        stack: list[Node] = [(0, start, frozenset(), ())]
-        furthest = 0
-        while stack:
+        frontier = _Frontier()
+        node: Node | None = (0, start, frozenset(), (), ())
+        while node is not None:
             self._steps_left -= 1
             if self._steps_left < 0:
                 raise _StepLimit
-            position, state, done, used = stack.pop()
-            if position == len(self._returns):
+            if node[0] == len(self._returns):
                 return None
-            furthest = max(furthest, position)
-            done = self._take_reads(position, state, done)
-            if not self._is_new((position, state, done), used):
-                continue
-            number = self._returns[position].number
-            if number in done:
-                stack.append((position + 1, state, done - {number}, used))
-            else:
-                stack += self._extensions(position, state, done, used)
-        return self._explain(furthest) if self._returns else None
+            node = self._visit(node, frontier) or frontier.pop()
+        return self._explain(frontier.furthest)
+
+    def _visit(self, node: Node, frontier: _Frontier) -> Node | None:
+        """Returns the most promising successor that needs no unknown operation, and adds the others to `frontier`."""
+        position, state, done, owed, used = node
+        done = self._take_reads(position, state, done)
+        if not self._is_new((position, state, done, owed), used):
+            return None
+        if (number := self._returns[position].number) in done:
+            return position + 1, state, done - {number}, owed, used
+        node = position, state, done, owed, used
+        known = self._with_known(node)
+        frontier.add(position, sum(used) + 1, self._with_unknown(node))
+        frontier.add(position, sum(used), known)
+        return next(known, None)
 
     def _is_new(self, key: Key, used: Used) -> bool:
         """Returns False if this configuration was already visited with no more uses of unknown operations."""
@@ -365,27 +410,37 @@ class _Search:
         expected = self._operations[number].reply
         return any(after == state and reply == expected for after, reply in self._step(state, self._args[number]))
 
-    def _extensions(self, position: int, state: State, done: frozenset[int], used: Used) -> Iterator[Node]:
-        """Yields the successor configurations with the most promising last, as they are pushed on a stack."""
-        here = self._returns[position]
-        for class_, available in enumerate(here.available):
-            uses = used[class_] if class_ < len(used) else 0
-            if uses < available:
-                more = (*used, *[0] * (class_ + 1 - len(used)))
-                more = (*more[:class_], uses + 1, *more[class_ + 1 :])
-                for after, _ in self._step(state, self._class_args[class_]):
-                    if after != state:
-                        yield position, after, done, more
-        last: list[Node] = []
-        for number in self._candidates_at(position, done):
+    def _with_known(self, node: Node) -> Iterator[Node]:
+        """Yields the configurations after one more pending operation, in the order of their completions."""
+        position, state, done, owed, used = node
+        for number in sorted(self._candidates_at(position, done), key=lambda each: self._operations[each].completed):
             for after, reply in self._step(state, self._args[number]):
                 if reply == self._operations[number].reply:
-                    node = (position, after, done | {number}, used)
-                    if number == here.number:
-                        last.append(node)
-                    else:
-                        yield node
-        yield from last
+                    yield position, after, done | {number}, owed, used
+
+    def _with_unknown(self, node: Node) -> Iterator[Node]:
+        """Yields the configurations after one more unknown operation, newest first, or after an owed push."""
+        position, state, done, owed, used = node
+        for at, push in enumerate(owed):
+            for after, _ in self._step(state, push):
+                yield position, after, done, owed[:at] + owed[at + 1 :], used
+        for class_, available in reversed(list(enumerate(self._returns[position].available))):
+            counts = (*used, *[0] * (class_ + 1 - len(used)))
+            if counts[class_] < available:
+                more = (*counts[:class_], counts[class_] + 1, *counts[class_ + 1 :])
+                for after, pushes in self._effects(state, *self._classes[class_]):
+                    yield position, after, done, tuple(sorted(owed + pushes)), more
+
+    def _effects(self, state: State, args: model.Args, is_abandoned_pop: bool) -> Iterator[tuple[State, Owed]]:
+        """Yields each other state that an unknown operation can lead to, with the push that may then undo it."""
+        if not is_abandoned_pop:
+            yield from ((after, ()) for after, _ in self._step(state, args) if after != state)
+            return
+        push = b"LPUSH" if args[0] == b"BLPOP" else b"RPUSH"
+        for key in model.keys_of(args):  # any of them may have been filled first
+            for after, reply in self._step(state, (args[0], key, args[-1])):
+                if reply is not None:
+                    yield after, ((push, *reply),)
 
     def _step(self, state: State, args: tuple[bytes, ...]) -> list[tuple[State, Any]]:
         key = (state, args)
@@ -399,7 +454,7 @@ class _Search:
         """Builds a violation from the operations since the last moment when none with a known outcome was pending."""
         operation = self._operations[self._returns[furthest].number]
         quiet = max(position for position in range(furthest + 1) if self._returns[position].quiet)
-        states = list({state for position, state, _ in self._seen if position == quiet})
+        states = list({state for position, state, *_ in self._seen if position == quiet})
         since = self._operations[self._returns[quiet - 1].number].completed if quiet else float("-inf")
         shown = [
             other

@@ -1,40 +1,57 @@
-"""Checks that no list item is lost or delivered twice.
-
-If a client disconnects during a blocking pop, the item that it was served is pushed back. The item is then briefly
-absent, which no order of single commands explains. Items are therefore counted instead; each is pushed only once.
-"""
+"""Checks that no list item is lost or delivered twice. Each item is pushed only once."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from tests.sim.checks import model
+from tests.sim.checks.excuses import Excuses
 from tests.sim.checks.linearizable import FOREVER, Operation
 
 _POPS = frozenset((b"LPOP", b"RPOP", b"BLPOP", b"BRPOP"))
 
 
-def violations(operations: Sequence[Operation], left: Sequence[Operation]) -> Iterator[str]:
+def violations(
+    operations: Sequence[Operation],
+    left: Sequence[Operation],
+    excuses: Excuses,
+    is_excused: Callable[[bytes], bool] = lambda _item: False,
+) -> Iterator[str]:
     """Yields a report if items are missing or duplicated. `left` holds the final read of every list."""
     found = Counter(item for read in left if read.args[0] == b"LRANGE" for item in read.reply)
-    pushed: set[bytes] = set()
-    unknown_pops = 0.0  # the number of pops with an unknown outcome
-    for operation in operations:
-        name = operation.args[0]
-        if operation.outcome == "applied" and not isinstance(operation.reply, model.Failure):
-            commands = model.commands_of(operation.args) if name in model.TRANSACTIONS else [operation.args]
-            pushed.update(item for args in commands if args[0] in (b"LPUSH", b"RPUSH") for item in args[2:])
-        if name in model.CLEARS:
-            unknown_pops = FOREVER
+    group_of: dict[bytes, bytes] = {}
+    present_at: dict[bytes, float] = {}  # an item was in a list at this time or later
+    unknown_pops: Counter[bytes] = Counter()  # by group
+    flushed_until = -FOREVER
+    for operation in sorted(operations, key=lambda each: each.invoked):
+        name, reply = operation.args[0], operation.reply
+        if name in model.CLEARS and operation.outcome != "not applied":
+            flushed_until = max(flushed_until, operation.completed)
         elif name in _POPS and operation.outcome == "unknown":
-            unknown_pops += 1
-        elif name in _POPS and operation.outcome == "applied" and isinstance(operation.reply, list | bytes):
-            found[operation.reply[1] if isinstance(operation.reply, list) else operation.reply] += 1
+            unknown_pops[_tag(operation.args[1])] += 1
+        elif name in _POPS and isinstance(reply, list | bytes):
+            found[reply[1] if isinstance(reply, list) else reply] += 1
+        elif name in (b"LRANGE", b"LMOVE", b"BLMOVE") and isinstance(reply, list | bytes):
+            present_at |= dict.fromkeys(reply if isinstance(reply, list) else [reply], operation.invoked)
+        for key, item in _pushed_by(operation):
+            group_of[item], present_at[item] = _tag(key), operation.invoked
     if twice := [item for item, count in found.items() if count > 1]:
         yield f"list items are duplicated or were delivered twice: {twice}"
-    if len(lost := pushed - found.keys()) > unknown_pops:
-        yield f"{len(lost)} list items are lost, with only {unknown_pops:.0f} unknown pops: {sorted(lost)}"
+    for item in sorted(group_of.keys() - found.keys()):
+        if excuses.grant("missing element (flush)", present_at[item] <= flushed_until) or is_excused(item):
+            continue
+        unknown_pops[group_of[item]] -= 1
+        if not excuses.grant("missing element (unanswered pop)", unknown_pops[group_of[item]] >= 0):
+            yield f"the list item {item!r} is lost, and no flush or unanswered pop is left to explain it"
+
+
+def _pushed_by(operation: Operation) -> list[tuple[bytes, bytes]]:
+    """Returns the items that an operation has certainly pushed, each after its key."""
+    if operation.outcome != "applied" or isinstance(operation.reply, model.Failure):
+        return []
+    commands = model.commands_of(operation.args) if operation.args[0] in model.TRANSACTIONS else [operation.args]
+    return [(args[1], item) for args in commands if args[0] in (b"LPUSH", b"RPUSH") for item in args[2:]]
 
 
 def narrow_woken_pops(operations: Sequence[Operation]) -> None:
@@ -50,12 +67,6 @@ def narrow_woken_pops(operations: Sequence[Operation]) -> None:
             )
             if any(len(set(model.keys_of(each.args)) & set(model.keys_of(pop.args))) > 1 for each in concurrent):
                 pop.args = (pop.args[0], pop.reply[0], pop.args[-1])
-
-
-def without_abandoned_pops(operations: Sequence[Operation], abandoned_pops: Sequence[Operation]) -> list[Operation]:
-    """Returns the operations that touch no key to which an item may have been pushed back."""
-    touched = {_tag(key) for operation in abandoned_pops for key in model.keys_of(operation.args)}
-    return [op for op in operations if not touched or touched.isdisjoint(map(_tag, model.keys_of(op.args)))]
 
 
 def _tag(key: bytes) -> bytes:

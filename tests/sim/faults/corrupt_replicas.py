@@ -180,6 +180,10 @@ class Corruption:
         is_back = any(flip.node is node and flip.files() for flip in self._journal_flips)
         return is_back or bool(self._flips_of(node, None)) or self.journals.has_hit(node)
 
+    def has_hit_all(self, names: list[str], shard: int, key: bytes | None) -> bool:
+        """Returns whether each of these nodes has lost its copy of `key`, or any data if the key is unknown."""
+        return set(names) <= {name for name, unit in self._losses(shard) if key is None or unit in (key, EVERYTHING)}
+
     def _flips_of(self, node: SimNode, shard: int | None) -> list[Flip]:
         return [flip for flip in self.flips if flip.node is node and flip.shard == shard]
 

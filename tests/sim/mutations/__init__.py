@@ -77,7 +77,7 @@ def find(name: str) -> tuple[int, Result | None]:
     for count, seed in enumerate(range(chosen.seed, chosen.seed + SEEDS_MAX), 1):
         with chosen.planted():
             result = run(seed, chosen.bias, events=60)
-        if result.failure:
+        if result.failure and not result.is_undecided:
             _check_fits(name, result.failure)
             if (unplanted := run(seed, chosen.bias)).failure:
                 raise AssertionError(f"the seed also fails without the bug: {unplanted}")

@@ -13,14 +13,24 @@ from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.order import Order
 from respkv.server.events.channels import Channels
+from respkv.server.events.notify import Notifier
 from respkv.server.events.peer_messages import DeliverSequence
+from respkv.server.events.pubsub import Messaging
 from respkv.server.events.sequences import PushSequences
 from respkv.server.events.tracking import Tracking
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.blocked import BlockedClients
 from respkv.shard.pipeline.inflight import InFlightBatches
 from tests.sim.mutations.planting import Replace, mutation, wrap
-from tests.sim.parameters import CACHE_TASKS, FAULTS, MESSAGE_TASKS, QUEUE_TASKS, Parameters
+from tests.sim.parameters import (
+    CACHE_TASKS,
+    EFFECT_TASKS,
+    FAULTS,
+    MESSAGE_TASKS,
+    NOTIFICATIONS,
+    QUEUE_TASKS,
+    Parameters,
+)
 
 DELAY_S = 0.002
 
@@ -34,6 +44,11 @@ _LAGGING = _CALM | {"drop": 0.15}  # followers miss entries for a while
 _ORDERED = _CALM | {"shards": 3, "sync_s": (0.001, 0.05), "options": {"ordered_pipelines": True}}
 _POLLED = ("writer", "writer", "poller")
 _CACHES = (*CACHE_TASKS, "caching reader", "caching reader")
+# With this latency, a message over two links can overtake an effect over one.
+_INVALIDATED = _CALM | {
+    "tasks": EFFECT_TASKS + ("caching subscriber",) * 2, "shards": 3, "latency_s": (0.0, 0.03), "steps": 20,
+}  # fmt: skip
+_NOTIFIED = _INVALIDATED | {"tasks": ("publisher", "notified subscriber") * 3, "options": NOTIFICATIONS}
 
 _FAILOVERS = _CALM | {"faults": dict.fromkeys(FAULTS, 0.0) | {"isolated leader": 1.0, "heal": 1.0}, "steps": 20}
 # With many readers, the isolated node has one. Rare writes leave it keys that the next leader overwrites.
@@ -64,7 +79,7 @@ def messages_reordered(replace: Replace) -> None:
         return 0
 
 
-@mutation("`ordered-pipelines` does not order writes across shards", seed=4, tasks=_POLLED, **_ORDERED)
+@mutation("`ordered-pipelines` does not order writes across shards", seed=12, tasks=_POLLED, **_ORDERED)
 def pipeline_not_ordered(replace: Replace) -> None:
     replace(Order, "is_ordered", lambda _self, _session: False)
 
@@ -125,3 +140,20 @@ def sequence_delivered_early(replace: Replace) -> None:
 @mutation("a push sequence is released while its execution may still commit")
 def sequence_released_early(replace: Replace) -> None:
     replace(PushSequences, "_may_commit", lambda _self, _shard: False)
+
+
+@mutation("a peer's message does not wait for the invalidations from other leaders", seed=1, **_INVALIDATED)
+def message_overtakes_invalidation(replace: Replace) -> None:
+    replace(Messaging, "_when_drained", lambda _self, _sender, call: call())
+
+
+@mutation("a peer's message does not wait for the notifications from other leaders", seed=1, **_NOTIFIED)
+def message_overtakes_notification(replace: Replace) -> None:
+    message_overtakes_invalidation(replace)
+
+
+@mutation("the notifications of a log entry are sent in reverse order", **_NOTIFIED)
+def notifications_reversed(replace: Replace) -> None:
+    @wrap(replace, Notifier, "emit")
+    def emit(original: Callable[..., None], self: Notifier, shard: int, events: list[Any]) -> None:
+        original(self, shard, events[::-1])

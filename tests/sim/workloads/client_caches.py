@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from respkv.tunables import DEFAULT_TUNABLES
+from tests.sim.checks.excuses import ANY_CAUSE, IN_FLIGHT_S, INTERRUPTION, RECOVERY_S
 from tests.sim.checks.invariants import Broken
 from tests.sim.workloads.client_tasks import (
     SLOTS_USED,
@@ -74,8 +75,7 @@ class CachingWriter(_TrackingClient):
     def use_connection(self) -> Steps[None]:
         began_at = self.world.now
         yield from self.start_tracking()
-        if self.world.now - began_at >= DEFAULT_TUNABLES.tracking_ready_timeout_s * 0.9:
-            raise Disconnected  # the reply has given up waiting for a leader's changes
+        self._check_delay(began_at, DEFAULT_TUNABLES.tracking_ready_timeout_s)
         for number in range(self.rng.randint(1, 12)):
             names = [f"cached{self.connections}.{number}.{at}" for at in range(2)]
             keys = [key_in(self.world, self.rng.randrange(SLOTS_USED), name) for name in names]
@@ -113,15 +113,26 @@ class CachingWriter(_TrackingClient):
         self.send(*commands, *pipelined)
         if outcome_of((yield from self.replies(len(commands) + len(pipelined)))[len(commands) - 1]) != "applied":
             raise Disconnected  # the write may still overwrite a later one, so its keys are not used again
-        if self.world.now - sent_at >= DEFAULT_TUNABLES.follow_up_timeout_s * 0.9:  # the node's clock may drift
-            raise Disconnected  # the reply has given up waiting for a participant
+        self._check_delay(sent_at, DEFAULT_TUNABLES.follow_up_timeout_s)
         late, full_invalidations = self._cache.keys() & keys, self._full_invalidations
         yield from self.call(words("PING"))
-        if not pipelined or self._is_broadcast or self._full_invalidations > full_invalidations:
+        is_fully_invalidated = late and self._full_invalidations > full_invalidations
+        if not pipelined or self._is_broadcast or (is_fully_invalidated and self._may_have_missed_changes(sent_at)):
             late = self._cache.keys() & keys
         if late:
             raise Broken(f"{self}: the reply after that to {commands} precedes the invalidation of {sorted(late)}")
         self.world.event_log.counts["own write invalidated"] += 1
+
+    def _check_delay(self, sent_at: float, timeout_s: float) -> None:
+        """Ends the connection if a fault may have made the last reply give up waiting for a shard."""
+        world = self.world
+        is_slow = world.now - sent_at >= 0.9 * timeout_s  # the node's clock may drift
+        if is_slow and world.excuses.grant_during("slow reply", ANY_CAUSE, sent_at - RECOVERY_S, world.now):
+            raise Disconnected
+
+    def _may_have_missed_changes(self, sent_at: float) -> bool:
+        world = self.world
+        return world.excuses.grant_during("late full invalidation", INTERRUPTION, sent_at - IN_FLIGHT_S, world.now)
 
 
 class CachingReader(_TrackingClient):

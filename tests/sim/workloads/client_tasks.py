@@ -17,7 +17,7 @@ import hiredis
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import NOT_APPLIED_CODES, UNKNOWN_CODES, Outcome
 from tests.sim.sockets import Socket
-from tests.sim.workloads.clients import CORRUPT_VALUE, PACKET_GAPS_S, TIMEOUT_MARGIN_S, encoded
+from tests.sim.workloads.clients import CORRUPT_VALUE, PACKET_GAPS_S, TIMEOUT_MARGIN_S, check_corruption_error, encoded
 from tests.sim.workloads.cross_shard_workload import key_on
 
 if TYPE_CHECKING:
@@ -102,6 +102,7 @@ class ClientTask:
                 self.socket = Socket(node, partial(node.server.connect, self.cluster_view), on_output=self._on_output)
                 self._reader = hiredis.Reader()
                 self.connections += 1
+                self.connected_at = self.world.now
                 with suppress(Disconnected):
                     yield from self.use_connection()
                 self.socket.close()
@@ -148,6 +149,8 @@ class ClientTask:
             self._reader.feed(bytes(received))
             received.clear()
             if (message := self._reader.gets()) is not NOTHING:
+                if isinstance(message, Exception) and CORRUPT_VALUE in str(message):
+                    check_corruption_error(world, message, self.connected_at)
                 return message
             if self.socket.is_closed:
                 raise Disconnected

@@ -74,7 +74,8 @@ class Client:
         self._epoch += 1
         self._is_half_closed = False
         if self.node is not None and self.node.up:
-            self._note_abandoned_pops(self.waiting)
+            for operation in self.waiting:
+                operation.is_abandoned = True
         self.waiting, self._replies, self._unsent = [], [], []
         if (
             self.node is not None
@@ -85,10 +86,6 @@ class Client:
             self.world.at(self.world.now, self.node, partial(self._connection.connection_lost, None))
         self.node = self._connection = None
         self._later(self._rng.uniform(0.01, 0.1), self._begin_operation)
-
-    def _note_abandoned_pops(self, operations: list[Operation]) -> None:
-        """Records the abandoned blocking pops, whose items the server may push back."""
-        self.world.abandoned_pops += [op for op in operations if op.args[0] in BLOCKING and op.args[0] != b"BLMOVE"]
 
     def connect(self, *nodes: SimNode) -> bool:
         """Chooses one of `nodes`, by default of all nodes, that accepts clients; returns False if there is none."""
@@ -228,18 +225,12 @@ class Client:
             self.world.event_log.counts["refused as dropped"] += 1
             operation.complete(self.world.now, Failure("DROPPED"))
             return
-        # Halted followers cannot take over from a leader with a corrupt record.
-        may_halt = parameters.fills_disks or parameters.degrades
-        may_be_corrupt = parameters.corrupts or (may_halt and self.world.lacked_successor_at >= operation.invoked)
-        # Neither can those that need a snapshot, while the others are unreachable.
-        may_be_corrupt = may_be_corrupt or self.world.reached_only_laggards_at >= operation.invoked
-        if error and may_be_corrupt and str(reply).startswith(CORRUPT_VALUE):
-            self.world.event_log.counts["refused as corrupt"] += 1
+        if error and str(reply).startswith(CORRUPT_VALUE):
+            check_corruption_error(self.world, reply, operation.invoked)
             operation.complete(self.world.now, Failure("CORRUPT"))
             return
         operation.complete(self.world.now, reply_of(operation.args, str(reply) if error else reply, error=error))
-        if operation.outcome == "unknown":
-            self._note_abandoned_pops([operation])
+        operation.is_abandoned = operation.outcome == "unknown"
 
     def _complete_transaction(self, operation: Operation, replies: list[Any]) -> None:
         """Records a transaction's result. An aborted one is recorded as just the read of its watched key."""
@@ -265,6 +256,12 @@ class Client:
             operation.complete(now, Failure("EXECABORT"))
         else:
             raise Broken(f"a transaction that watches nothing was aborted: {operation}")
+
+
+def check_corruption_error(world: World, error: Exception, sent_at: float) -> None:
+    """Raises Broken unless a leader has lacked an intact copy since the command was sent."""
+    if not world.excuses.grant("corruption error (no intact copy)", world.lacked_intact_copy_at >= sent_at):
+        raise Broken(f"a command has failed although an intact replica could take over: {error}")
 
 
 def idle_client(world: World) -> Client:

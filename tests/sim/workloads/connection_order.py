@@ -11,6 +11,7 @@ from tests.sim.checks.linearizable import Operation
 from tests.sim.sockets import SimWire, Socket
 from tests.sim.workloads.client_caches import CachedKeys, CachingReader, CachingWriter
 from tests.sim.workloads.client_tasks import Command, outcome_of, words
+from tests.sim.workloads.effect_order import CachingSubscriber, NotifiedSubscriber, Pipeline, Publisher
 from tests.sim.workloads.job_queues import JobQueue, Worker
 from tests.sim.workloads.message_order import Poller, Read, Session, Subscriber, Writer
 from tests.sim.workloads.slow_senders import SlowRequests, SlowSender
@@ -28,6 +29,7 @@ class OrderWorkload:
         self._world = world
         self._sessions: list[Session] = []
         self._queues: list[JobQueue] = []
+        self._pipelines: list[Pipeline] = []
         self._slow = SlowRequests()
         self._slow.watch_drops(world)
         cached = CachedKeys()
@@ -37,6 +39,9 @@ class OrderWorkload:
             "poller": (Poller, self._sessions),
             "caching writer": (CachingWriter, cached),
             "caching reader": (CachingReader, cached),
+            "publisher": (Publisher, self._pipelines),
+            "notified subscriber": (NotifiedSubscriber, self._pipelines),
+            "caching subscriber": (CachingSubscriber, self._pipelines),
             "worker": (Worker, self._queues),
             "slow sender": (SlowSender, self._slow),
         }
@@ -51,6 +56,8 @@ class OrderWorkload:
 
     def violations(self) -> Iterator[str]:
         """Reads the final values, and yields the violations. Nothing may be in flight."""
+        for pipeline in self._pipelines:
+            yield from pipeline.violations(self._world.excuses)
         sessions = [session for session in self._sessions if session.requests]
         values = self._read([words("GET", key) for session in sessions for key in session.keys])
         for session in sessions:

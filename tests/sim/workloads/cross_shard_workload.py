@@ -181,7 +181,11 @@ KINDS: dict[str, tuple[bytes, Generator]] = {
 
 def command(kind: str, number: int, shards: int, value: Value, rng: random.Random) -> list[bytes]:
     """Returns a command on group `number` of one of the `KINDS`."""
-    letter, generate = KINDS[kind]
-    keys = [key_on((number + at) % shards, shards, b"%s%d:%d" % (letter, number, at)) for at in range(GROUP_KEYS)]
+    keys = keys_of_group(kind, number, shards)
     rng.shuffle(keys)
-    return generate(keys, value, rng)
+    return KINDS[kind][1](keys, value, rng)
+
+
+def keys_of_group(kind: str, number: int, shards: int) -> list[bytes]:
+    letter = KINDS[kind][0]
+    return [key_on((number + at) % shards, shards, b"%s%d:%d" % (letter, number, at)) for at in range(GROUP_KEYS)]

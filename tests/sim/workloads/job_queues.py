@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.checks import list_check
+from tests.sim.checks.excuses import ANY_CAUSE, RECOVERY_S, Cause
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import Operation
 from tests.sim.sockets import LATENCY_S, Socket
@@ -32,6 +33,7 @@ from tests.sim.workloads.client_tasks import (
 if TYPE_CHECKING:
     from tests.sim.world import World
 
+PUSH_BACK_S = 1.0  # without a fault, an element has returned to its list by then
 _BLOCKING_POPS = (b"BRPOP", b"BLMPOP")
 
 
@@ -52,24 +54,46 @@ class JobQueue:
         )
         self.elsewhere = key_in(world, (slot + 1) % SLOTS_USED, f"{name}.empty")
         self.operations: list[Operation] = []
+        self.closed_at = world.now
         self.closed_during_pause = False  # the node may then send a reply before it notices the disconnect
+        self._opened_at = world.now
         self._world = world
-        self._node, self._process_number = socket.node, socket.node.process_number
+        self._socket = socket
 
     def violations(self, last_reads: list[Operation]) -> Iterator[str]:
-        if not self._may_lose_elements():
-            for operation in self.operations:
-                if operation.args[0] == b"BRPOP" and operation.outcome == "unknown":
-                    operation.outcome = "not applied"
-                    self._world.event_log.counts["abandoned pop"] += 1
-        for violation in list_check.violations(self.operations, last_reads):
-            yield f"{self.waiting.decode()} via {self._node.name}: {violation}\n" + "\n".join(map(str, self.operations))
+        world = self._world
+        abandoned = [each for each in self.operations if each.args[0] == b"BRPOP" and each.outcome == "unknown"]
+        others = [each for each in self.operations if each not in abandoned]
+        world.event_log.counts["abandoned pop"] += len(abandoned)
 
-    def _may_lose_elements(self) -> bool:
-        """Whether one of the documented exceptions applies: the node has died, or a node has logged the loss."""
-        logged = (each["keys"] for each in self._world.logs if each["event"] == "undelivered_element")
-        has_died = self._node.process_number != self._process_number
-        return has_died or self.closed_during_pause or any(self.waiting.decode() in keys for keys in logged)
+        def is_excused(element: bytes) -> bool:
+            """Each abandoned pop can lose one element."""
+            if is_lost := bool(abandoned) and self._may_lose(element):
+                abandoned.pop()
+            return is_lost
+
+        for violation in list_check.violations(others, last_reads, world.excuses, is_excused):
+            title = f"{self.waiting.decode()} via {self._socket.node.name}: {violation}"
+            yield "\n".join(map(str, [title, *self.operations]))
+
+    def _may_lose(self, element: bytes) -> bool:
+        """Returns whether a documented exception explains why an abandoned pop has not returned `element`."""
+        excuses = self._world.excuses
+        if self.closed_during_pause and b"\n%b\r" % element in self._socket.received:
+            return excuses.grant("element sent after the disconnect (pause)")
+        due_at = excuses.recovered_at(self.closed_at + PUSH_BACK_S)
+        if self._is_logged(element):
+            return excuses.grant_during("element logged as lost", ANY_CAUSE, self._opened_at - RECOVERY_S, due_at)
+        node = self._socket.node.name
+        return excuses.grant_during("element not pushed back", Cause.NODE_DOWN, self._opened_at, due_at, node)
+
+    def _is_logged(self, element: bytes) -> bool:
+        """An event names no element if the pop's outcome is unknown, and truncates a long one."""
+        return any(
+            not each["elements"] or element.decode().rstrip(".") in [name.rstrip(".") for name in each["elements"]]
+            for each in self._world.logs
+            if each["event"] == "undelivered_element" and self.waiting.decode() in each["keys"]
+        )
 
 
 class Worker(ClientTask):
@@ -90,6 +114,7 @@ class Worker(ClientTask):
             yield from self._work()
         self.socket.close()
         yield LATENCY_S
+        queue.closed_at = self.world.now
         queue.closed_during_pause = self.socket.node.is_paused or self.socket.node.is_busy
         with suppress(Disconnected):  # the replies that the node has sent count as delivered
             while (reply := (yield from self.receive(0.0))) is not NOTHING:

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from tests.sim.checks.excuses import ANY_CAUSE, IN_FLIGHT_S, RECOVERY_S, SILENCE
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import Outcome
 from tests.sim.workloads.client_tasks import SLOTS_USED, ClientTask, Command, Steps, key_in, outcome_of, words
@@ -36,7 +38,8 @@ class Request:
     keys: list[bytes] = field(default_factory=list)  # those that it writes
     outcome: Outcome = "unknown"
     is_overdue: bool = False  # its reply came after the cluster timeout, so it may have stopped waiting for its message
-    silent_nodes: set[str] = field(default_factory=set)  # no sender waits until these have its message
+    sent_at: float = 0.0
+    replied_at: float = 0.0
 
     def __str__(self) -> str:
         shown = (b" ".join(word.strip() for word in each if word != APPEND_SCRIPT) for each in self.commands)
@@ -60,6 +63,7 @@ class Session:
     """
 
     def __init__(self, world: World, number: int, writer: str) -> None:
+        self._excuses = world.excuses
         self.number = number
         self.writer = writer
         self.requests: list[Request] = []
@@ -78,10 +82,7 @@ class Session:
                 for problem in self._check_value(read, key, numbers_in(value)):
                     yield f"{read.reader} has read {key.decode()} = {numbers_in(value)}, {problem}, of {self.writer}"
         for subscriber, node, numbers in self.deliveries:
-            requests = [self.requests[number] for number in numbers]
-            timely = [each.number for each in requests if not (each.is_overdue or node in each.silent_nodes)]
-            direct = [each.number for each in requests if not each.keys]  # they share one link, however slow it is
-            for problem in (*self._check_effects(numbers), *self._check_order(timely), *self._check_order(direct)):
+            for problem in (*self._check_effects(numbers), *self._check_order(numbers, node)):
                 yield f"{subscriber} has received the messages {numbers}, {problem}, of {self.writer}"
 
     def _check_effects(self, numbers: list[int]) -> Iterator[str]:
@@ -89,13 +90,24 @@ class Session:
             if numbers.count(number) > 1 or self.requests[number].outcome == "not applied":
                 yield f"with a surplus effect of {self.requests[number]}"
 
-    def _check_order(self, numbers: list[int]) -> Iterator[str]:
-        """A request whose outcome is unknown may take effect at any later time."""
-        latest = -1
-        for number in numbers:
-            if number < latest and self.requests[number].outcome == "applied":
-                yield f"in which {self.requests[latest]} has overtaken {self.requests[number]}"
-            latest = max(latest, number)
+    def _check_order(self, numbers: list[int], node: str = "") -> Iterator[str]:
+        """Checks the numbers in a value, or those of the messages that arrived on `node`.
+
+        A request whose outcome is unknown may take effect at any later time.
+        """
+        for at, number in enumerate(numbers):
+            request, ahead = self.requests[number], [self.requests[each] for each in numbers[:at] if each > number]
+            if ahead and request.outcome == "applied" and not (node and self._may_be_late(request, ahead, node)):
+                yield f"in which {ahead[0]} has overtaken {request}"
+
+    def _may_be_late(self, request: Request, ahead: list[Request], node: str) -> bool:
+        """Returns whether a fault has ended the wait for the delivery of a request's message to `node`."""
+        if not request.keys and not all(each.keys for each in ahead):
+            return False  # plain PUBLISH commands share one link, however slow it is
+        grant = partial(self._excuses.grant_during, "message out of order", end=request.replied_at)
+        if request.is_overdue:
+            return grant(ANY_CAUSE, request.sent_at - RECOVERY_S)
+        return grant(SILENCE, request.sent_at - IN_FLIGHT_S, node=node)
 
     def _check_value(self, read: Read, key: bytes, numbers: list[int]) -> Iterator[str]:
         yield from self._check_effects(numbers)
@@ -136,20 +148,16 @@ class Writer(ClientTask):
         try:
             while len(session.requests) < REQUESTS_MAX and not self.should_stop:
                 session.in_flight = self._pipeline(session)
-                deadline, silent = self.world.now + self.world.timeout_ms / 1000, self._silent_nodes()
+                sent_at, deadline = self.world.now, self.world.now + self.world.timeout_ms / 1000
                 yield from self.send_in_packets([each for request in session.in_flight for each in request.commands])
                 for request in session.in_flight:
                     self._complete(session, request, (yield from self.replies(len(request.commands)))[-1])
                     request.is_overdue = bool(request.keys) and self.world.now >= deadline
-                    request.silent_nodes = silent = silent | self._silent_nodes()
+                    request.sent_at, request.replied_at = sent_at, self.world.now
                 session.in_flight = []
                 yield self.think_s()
         finally:
             session.in_flight = []
-
-    def _silent_nodes(self) -> set[str]:
-        """Returns the nodes that have not confirmed a request in time, although their link to its sender is open."""
-        return {name for node in self.world.up() for name in node.server.events.peer_messages._unresponsive}
 
     def _pipeline(self, session: Session) -> list[Request]:
         first = len(session.requests)

@@ -1,0 +1,80 @@
+"""Excuses, and the timeline of the faults that justify them.
+
+An *excuse* lets a check accept something that would otherwise be a violation, because a documented exception applies.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from enum import Flag, auto
+
+RECOVERY_S = 3.0  # a fault's effects may last this much longer, for example until an election has ended
+IN_FLIGHT_S = 0.3  # the time in which the nodes learn of a new link or leader
+SAMPLE_S = 0.02
+
+
+class Cause(Flag):
+    """A fault, or another event for which `docs/guarantees.md` makes an exception."""
+
+    PAUSE = auto()
+    SILENT_CUT = auto()
+    SLOW_LINK = auto()
+    CLOSED_LINK = auto()
+    LEADER_CHANGE = auto()
+    NODE_DOWN = auto()
+    MAP_CHANGE = auto()
+    DISK_FAULT = auto()
+    LOSSY_NETWORK = auto()
+    OVERLOAD = auto()
+
+    def __str__(self) -> str:
+        return self.name.lower().replace("_", " ")
+
+
+SILENCE = Cause.PAUSE | Cause.SILENT_CUT | Cause.SLOW_LINK | Cause.OVERLOAD
+"""A node does not respond, although its links are open."""
+INTERRUPTION = SILENCE | Cause.CLOSED_LINK | Cause.LEADER_CHANGE | Cause.MAP_CHANGE
+"""A leader's notifications and invalidations may be late or lost."""
+ANY_CAUSE = ~Cause(0)
+
+
+class Excuses:
+    """Records when each cause was in effect on each node, and counts the excuses that the checks have used."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        self._periods: dict[Cause, dict[str, list[list[float]]]] = {cause: defaultdict(list) for cause in Cause}
+
+    def note(self, cause: Cause, now: float, *nodes: str) -> None:
+        """Records that `cause` affects `nodes` now. Consecutive samples form one period."""
+        for node in nodes:
+            periods = self._periods[cause][node]
+            if periods and now - periods[-1][1] < 1.5 * SAMPLE_S:
+                periods[-1][1] = now
+            else:
+                periods.append([now, now])
+
+    def grant(self, excuse: str, applies: bool = True) -> bool:
+        """Counts `excuse` if it applies, and returns whether it does."""
+        if applies:
+            self.counts[excuse] += 1
+        return applies
+
+    def grant_during(self, excuse: str, causes: Cause, start: float, end: float, node: str = "") -> bool:
+        """Grants `excuse` if one of `causes` overlaps the interval, on `node` or by default on any node."""
+        for cause in causes:
+            if any(first <= end and start <= last for first, last in self.periods(cause, node)):
+                return self.grant(f"{excuse} ({cause})")
+        return False
+
+    def periods(self, causes: Cause, node: str = "") -> list[list[float]]:
+        """Returns the start and end of each period, in order."""
+        found = (each for cause in causes for name, each in self._periods[cause].items() if node in ("", name))
+        return sorted(period for each in found for period in each)
+
+    def recovered_at(self, start: float) -> float:
+        """Returns the first time after `start` at which the cluster has been free of faults for `RECOVERY_S`."""
+        for first, last in self.periods(ANY_CAUSE):
+            if first <= start:
+                start = max(start, last + RECOVERY_S)
+        return start

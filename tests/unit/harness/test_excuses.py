@@ -1,0 +1,169 @@
+"""Each excuse of the simulation covers its cause, and nothing else."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from tests.sim import __main__ as command_line
+from tests.sim.checks import final_checks, list_check
+from tests.sim.checks.excuses import Cause, Excuses
+from tests.sim.checks.invariants import Broken
+from tests.sim.checks.linearizable import check
+from tests.sim.checks.model import Failure
+from tests.sim.faults.corrupt_replicas import Flip
+from tests.sim.parameters import Parameters
+from tests.sim.simulation import Result
+from tests.sim.workloads.client_caches import CachedKeys, CachingWriter
+from tests.sim.workloads.client_tasks import Disconnected
+from tests.sim.workloads.clients import CORRUPT_VALUE, Client
+from tests.sim.workloads.effect_order import Action, Inbox, Pipeline
+from tests.sim.workloads.job_queues import JobQueue
+from tests.sim.workloads.message_order import Request, Session
+from tests.sim.world import World
+from tests.unit.harness.test_linearizable import op
+
+
+@pytest.fixture
+def world(tmp_path):
+    """A world whose nodes are not started."""
+    world = World(0, Parameters(corrupts=True), tmp_path)
+    world.now = 10.0
+    return world
+
+
+def test_an_undecided_history_fails(world, monkeypatch):
+    monkeypatch.setattr(final_checks, "CHECK_STEPS_MAX", 1)
+    world.history.operations += [op("SET k a", 1, 2, "OK"), op("GET k", 3, 4, b"a")]
+    with pytest.raises(final_checks.Undecided):
+        final_checks._check_history(world, [])
+
+
+def test_the_summary_counts_excuses_and_undecided_seeds(monkeypatch, capsys):
+    monkeypatch.setattr(command_line, "run", lambda seed: Result(seed, "Undecided", "", 0, 0, 0, 0, {}, {"flush": 3}))
+    assert command_line.run_all([1, 2]) == 1
+    assert "excuses: flush 6\n2 seeds, 2 failed (2 undecided)" in capsys.readouterr().out
+
+
+def test_many_unknown_operations_do_not_keep_the_search_in_a_dead_end():
+    history = [op(f"HINCRBY h {field} 1", 0) for field in range(20)]
+    history += [op("HINCRBY h x 1", 1, 2, 1), op("HSET h x 2", 3, 4, 0), op("HSET h x 3", 3, 5, 0)]
+    assert check([*history, op("HGET h x", 6, 7, b"2")], steps_max=1000).is_linearizable
+
+
+@pytest.mark.parametrize(
+    ("others", "is_excused"),
+    [
+        ([op("FLUSHALL", 5, 6, "OK")], True),
+        ([op("FLUSHALL", 1)], True),
+        ([op("FLUSHALL", 1, 2, "OK")], False),
+        ([op("FLUSHALL", 5, 6, Failure("CLUSTERDOWN"))], False),
+        ([op("FLUSHALL", 1, 5, "OK"), op("LRANGE q 0 -1", 6, 7, [b"a"])], False),
+        ([op("LPOP q", 1)], True),
+        ([op("LPOP other", 1)], False),
+    ],
+)
+def test_only_what_could_have_removed_an_element_excuses_its_absence(others, is_excused):
+    excuses = Excuses()
+    assert any(list_check.violations([op("RPUSH q a", 3, 4, 1), *others], [], excuses)) != is_excused
+    assert excuses.counts.total() == is_excused
+
+
+@pytest.mark.parametrize(
+    ("lists", "is_valid"),
+    [("ab", True), ("b", True), ("b ab", True), ("b ba", False), ("a", False), ("b aab", False), ("b ab b", False)],
+)
+def test_an_abandoned_pop_may_only_pop_once_and_push_back(lists, is_valid):
+    pop = op("BLPOP q 0", 3)
+    pop.is_abandoned = True
+    reads = [op("LRANGE q 0 -1", at, at + 0.5, list(map(str.encode, each))) for at, each in enumerate(lists.split(), 4)]
+    assert check([op("RPUSH q a b", 1, 2, 2), pop, *reads]).is_linearizable == is_valid
+
+
+@pytest.mark.parametrize(
+    ("is_overdue", "fault", "is_excused"),
+    [
+        (True, (Cause.DISK_FAULT, 10, "b"), True),
+        (True, (Cause.DISK_FAULT, 1, "b"), False),
+        (False, (Cause.PAUSE, 10, "a"), True),
+        (False, (Cause.PAUSE, 10, "b"), False),
+        (False, (Cause.PAUSE, 12, "a"), False),
+        (False, (Cause.DISK_FAULT, 10, "a"), False),
+    ],
+)
+def test_only_an_overlapping_fault_excuses_a_late_message(world, is_overdue, fault, is_excused):
+    world.excuses.note(*fault)
+    session = Session(world, 0, "writer")
+    session.requests = [Request(number, -1, [], [b"k"], "applied", is_overdue, 10, 11) for number in range(2)]
+    session.deliveries.append(("subscriber", "a", [1, 0]))
+    assert any(session.violations()) != is_excused
+
+
+@pytest.mark.parametrize(
+    ("delay_s", "invalidated", "fault_at", "error"),
+    [(3, [b"k"], 11, Disconnected), (3, [b"k"], 1, Broken), (0, None, 10, None), (0, None, 1, Broken)],
+)
+def test_only_a_fault_excuses_a_slow_reply_or_a_late_full_invalidation(world, delay_s, invalidated, fault_at, error):
+    world.excuses.note(Cause.PAUSE, fault_at, "a")
+    writer = CachingWriter(world, "writer", CachedKeys())
+    writer.socket = SimpleNamespace(node=world.nodes["a"], sendall=len)
+    writer.rng = SimpleNamespace(choice=lambda options: options[-1])  # pipelines a command
+    writer._cache, writer._is_broadcast = {b"k": 0}, False
+    output = iter([b"OK", 1, [b"invalidate", invalidated], b"PONG"])
+
+    def receive(_seconds):
+        world.now += delay_s
+        yield delay_s
+        return next(output)
+
+    writer.receive = receive
+    with pytest.raises(error) if error else nullcontext():
+        list(writer._overwrite([b"k"], [[b"SET", b"k", b"1"]]))
+
+
+@pytest.mark.parametrize(
+    ("fault", "logged", "late_output", "is_excused"),
+    [
+        ((Cause.NODE_DOWN, 10.5, "a"), "", b"", True),
+        ((Cause.NODE_DOWN, 20, "a"), "", b"", False),
+        ((Cause.PAUSE, 10, "a"), "", b"$4\r\njob1\r\n", True),
+        ((Cause.PAUSE, 10, "a"), "", b"", False),
+        ((Cause.CLOSED_LINK, 10, "a"), "job1", b"", True),
+        ((Cause.CLOSED_LINK, 10, "a"), "job2", b"", False),
+        ((Cause.CLOSED_LINK, 1, "a"), "job1", b"", False),
+    ],
+)
+def test_an_abandoned_pop_may_lose_only_an_element_that_a_fault_has_hit(world, fault, logged, late_output, is_excused):
+    world.excuses.note(*fault)
+    queue = JobQueue(world, "jobs", 0, SimpleNamespace(node=world.nodes["a"], received=late_output))
+    queue.operations = [op("LPUSH q job1", 10, 10, 1), op("BRPOP q", 10)]
+    queue.closed_during_pause = fault[0] is Cause.PAUSE
+    if logged:
+        world.logs.append({"event": "undelivered_element", "keys": [queue.waiting.decode()], "elements": [logged]})
+    assert any(queue.violations([])) != is_excused
+
+
+def test_a_corruption_error_needs_a_leader_without_an_intact_copy_at_that_time(world):
+    client, world.lacked_intact_copy_at = Client(world, 0), 5
+    client._complete(op("GET k", 4), Exception(CORRUPT_VALUE))
+    with pytest.raises(Broken, match="an intact replica"):
+        client._complete(op("GET k", 6), Exception(CORRUPT_VALUE))
+
+
+def test_a_replica_lacks_only_the_keys_that_were_corrupted_on_it(world):
+    world.corruption.flips.append(Flip(world.nodes["b"], 0, "file", 0, 0, frozenset({(0, b"k")})))
+    assert world.corruption.has_hit_all(["b"], 0, b"k")
+    assert not world.corruption.has_hit_all(["b"], 0, b"other")
+    assert not world.corruption.has_hit_all(["b", "c"], 0, b"k")
+
+
+@pytest.mark.parametrize(
+    ("order", "is_valid"),
+    [("0123", True), ("0312", True), ("01", True), ("1023", False), ("0213", False), ("123", False), ("001", False)],
+)
+def test_a_message_follows_earlier_effects_and_precedes_the_later_ones_of_its_transaction(order, is_valid):
+    actions = [Action(b"k", slot, request, "applied") for slot, request in ((0, 0), (None, 1), (1, 1), (2, 2))]
+    inbox = Inbox("subscriber", "notification", set(actions), [actions[int(at)] for at in order])
+    assert any(Pipeline("publisher", actions, 0, [inbox]).violations(Excuses())) != is_valid
