@@ -378,8 +378,10 @@ class GeneralRoute:
             handle = router.handles[self._view.default_shard(session)]
         elif spec.routing.is_polled:
             call = MultiStepCall.of(call, router, self._gate)
-            has_version_4 = self._versions.has_version_4()
-            return call.start(run_index_read(call, self._timekeeper, self._cursors, has_version_4=has_version_4))
+            has_extended_search = self._versions.has_extended_search()
+            return call.start(
+                run_index_read(call, self._timekeeper, self._cursors, has_extended_search=has_extended_search)
+            )
         elif spec.fan_out is SCAN and not isinstance(page := self._scan_at_once(call), NotLocal):
             return page
         else:

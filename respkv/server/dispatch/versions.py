@@ -28,7 +28,7 @@ class VersionCheck:
 
     def __init__(self, capabilities: Capabilities, timeout_s: float, clock: Clock) -> None:
         self.has_version = capabilities.has_version
-        self.has_version_4 = capabilities.has_extended_search
+        self.has_extended_search = capabilities.has_extended_search
         self._capabilities = capabilities
         self._timeout_s = timeout_s
         self._now = clock.now
