@@ -12,9 +12,9 @@ import pytest
 
 from respkv.tunables import Tunables
 from tests.compat.programs import JAVASCRIPT, run
-from tests.crash.application import cluster_client
-from tests.crash.growth import wait_connected
-from tests.crash.inject import Injector
+from tests.crash.harness.application import cluster_client
+from tests.crash.harness.growth import wait_connected
+from tests.crash.harness.inject import Injector
 from tests.support.cluster import STABLE_LEADERS, STABLE_LINKS, START_S, TestCluster, running_cluster, wait_until
 
 SYNC_DELAY_MS = 10  # throttles redis-benchmark, which has no rate limit

@@ -1,4 +1,4 @@
-"""`python -m tests.crash` runs every command on real nodes under seeded faults; see `tests.crash.trial`.
+"""`python -m tests.crash` runs every command on real nodes under seeded faults; see `tests.crash.harness.trial`.
 
 Run it from the repository root. At the first violation it prints the events that led to it and exits with status 1.
 """
@@ -18,14 +18,14 @@ from typing import Literal
 
 from cyclopts import App
 
-from tests.crash import change_faults, measure, migration_faults, migration_repairs, queues
-from tests.crash.bank import BankTrial
-from tests.crash.growth import MembershipTrial
-from tests.crash.inject import Injector
-from tests.crash.isolated import isolated, unavailable_reason
-from tests.crash.nemesis import FAULTS
-from tests.crash.scaling import ScalingTrial
-from tests.crash.trial import Trial
+from tests.crash.harness import change_faults, measure, migration_faults, migration_repairs, queues
+from tests.crash.harness.bank import BankTrial
+from tests.crash.harness.growth import MembershipTrial
+from tests.crash.harness.inject import Injector
+from tests.crash.harness.isolated import isolated, unavailable_reason
+from tests.crash.harness.nemesis import FAULTS
+from tests.crash.harness.scaling import ScalingTrial
+from tests.crash.harness.trial import Trial
 from tests.support.cluster import running_cluster
 
 SIZES = ((3, 3), (5, 5), (3, 3), (5, 3))  # nodes, replicas

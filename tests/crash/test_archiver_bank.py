@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.archived_bank import ArchivedBank
+from tests.crash.harness.archived_bank import ArchivedBank
 from tests.support.archiving import backup_field, wait_restorable
 from tests.support.cluster import running_cluster, wait_until
 from tests.support.seaweedfs import SeaweedFS

@@ -12,7 +12,7 @@ from respkv.admin.backup.objects import Archive
 from respkv.admin.backup.run import Schedule
 from respkv.admin.client import Address
 from respkv.admin.tls import TlsOptions
-from tests.crash.directories import replace_directory, save
+from tests.crash.harness.directories import replace_directory, save
 from tests.support.archiving import (
     ArchiverProcess,
     FaultyDirectory,

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.backup.times import parse_time_us
-from tests.crash.archived_bank import ArchivedBank, read_file
-from tests.crash.directories import flip, save
+from tests.crash.harness.archived_bank import ArchivedBank, read_file
+from tests.crash.harness.directories import flip, save
 from tests.released.version import single
 from tests.support.archiving import ArchiverProcess, now_us, periods
 from tests.support.cluster import running_cluster, wait_until

@@ -12,7 +12,7 @@ from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.objects import Archive, ArchiveError
 from respkv.admin.backup.timelines import read_timelines
 from respkv.cli import backup_list
-from tests.crash.directories import replace_directory, save
+from tests.crash.harness.directories import replace_directory, save
 from tests.support.archiving import QUICK, FaultyDirectory, archiving, backup_field, now_us, periods, restored, write
 from tests.support.cluster import START_S, NodeProcess, TestCluster, wait_until
 from tests.support.recovery import recover

@@ -20,7 +20,7 @@ from respkv.admin.backup.nodes import Members
 from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BadObject
 from respkv.admin.backup.run import Schedule
 from respkv.admin.client import Address, ClientError
-from tests.crash.directories import flip
+from tests.crash.harness.directories import flip
 from tests.support.archiving import (
     QUICK,
     FaultyDirectory,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.inject import library
+from tests.crash.harness.inject import library
 from tests.support.cluster import ROOT
 
 
@@ -22,7 +22,7 @@ from tests.support.cluster import ROOT
     ids=["scenarios", "table"],
 )
 def test_rocksdb_reads_a_bad_sector(file: str, selection: str, tmp_path: Path) -> None:
-    if (preload := library(Path(__file__).with_name("bad_sectors.c"))) is None:
+    if (preload := library(Path(__file__).parent / "harness/bad_sectors.c")) is None:
         pytest.skip("needs a C compiler")
     options = ["-q", "--tb=short", "--show-capture=no", f"--basetemp={tmp_path}", "-m", "", "-k", selection]
     command = [sys.executable, "-m", "pytest", f"tests/scenarios/faults/{file}", *options]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.bank import BankTrial
+from tests.crash.harness.bank import BankTrial
 
 pytestmark = pytest.mark.campaign
 

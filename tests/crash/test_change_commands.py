@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.growth import command_line, status
+from tests.crash.harness.growth import command_line, status
 from tests.support.cluster import STOP_S, NodeProcess, TestCluster, free_ports, running_cluster, wait_until
 
 

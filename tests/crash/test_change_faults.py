@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.change_faults import Strike, path, run_change
-from tests.crash.growth import MembershipTrial
+from tests.crash.harness.change_faults import Strike, path, run_change
+from tests.crash.harness.growth import MembershipTrial
 
 pytestmark = pytest.mark.campaign
 

@@ -10,9 +10,9 @@ import pytest
 
 from respkv.admin.client import ClientError
 from respkv.tunables import Tunables
-from tests.crash.change_faults import lose_disk
-from tests.crash.growth import UNDISTURBED, MembershipTrial, status
-from tests.crash.writers import check, wait_for_progress, writing
+from tests.crash.harness.change_faults import lose_disk
+from tests.crash.harness.growth import UNDISTURBED, MembershipTrial, status
+from tests.crash.harness.writers import check, wait_for_progress, writing
 from tests.support.cluster import STABLE_LINKS, START_S, NodeProcess, running_cluster, wait_until
 
 pytestmark = pytest.mark.campaign

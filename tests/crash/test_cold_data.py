@@ -26,7 +26,7 @@ from typing import Any
 import pytest
 
 from respkv.cli import verify
-from tests.crash.clients import Command, Connection
+from tests.crash.harness.clients import Command, Connection
 from tests.support.cluster import SMALL_FILES, START_S, NodeProcess, TestCluster, running_cluster, wait_until
 from tests.support.page_cache import evict, eviction_problem
 

@@ -20,7 +20,7 @@ import pytest
 import redis
 
 from respkv.tunables import Tunables
-from tests.crash.directories import flip, is_repaired, sealed_files
+from tests.crash.harness.directories import flip, is_repaired, sealed_files
 from tests.support.cluster import (
     ROOT,
     SHORT_TRANSFER_BACKOFF,

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from respkv.tunables import Tunables
-from tests.crash import full_disk, full_follower, inject
-from tests.crash.inject import Injector
-from tests.crash.isolated import isolated, unavailable_reason
-from tests.crash.writers import check, wait_for_progress, writing
+from tests.crash.harness import full_disk, full_follower, inject
+from tests.crash.harness.inject import Injector
+from tests.crash.harness.isolated import isolated, unavailable_reason
+from tests.crash.harness.writers import check, wait_for_progress, writing
 from tests.support.cluster import ROOT, SHORT_TRANSFER_BACKOFF, TestCluster, environment, running_cluster, wait_until
 from tests.support.write_log import assert_no_errors, on_other_nodes
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.application import ClusterClient
-from tests.crash.growth import UNDISTURBED, MembershipTrial
+from tests.crash.harness.application import ClusterClient
+from tests.crash.harness.growth import UNDISTURBED, MembershipTrial
 from tests.support.cluster import START_S
 
 pytestmark = pytest.mark.campaign

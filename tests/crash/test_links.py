@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.directories import cluster_with, keys, wipe, write
+from tests.crash.harness.directories import cluster_with, keys, wipe, write
 from tests.support.cluster import START_S, NodeProcess, TestCluster, free_ports, running_cluster, wait_until
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.breakpoints import Point
-from tests.crash.migration_faults import BETWEEN_OTHERS, FROM_0, TO_0, Kill, run
-from tests.crash.scaling import ScalingTrial
+from tests.crash.harness.breakpoints import Point
+from tests.crash.harness.migration_faults import BETWEEN_OTHERS, FROM_0, TO_0, Kill, run
+from tests.crash.harness.scaling import ScalingTrial
 
 pytestmark = pytest.mark.campaign
 

@@ -8,8 +8,8 @@ import pytest
 
 from respkv.commands.core.table import find, resolve
 from respkv.reply import RespError
-from tests.crash import mixed
-from tests.crash.mixed_commands import EXCLUDED, Generator, specs
+from tests.crash.harness import mixed
+from tests.crash.harness.mixed_commands import EXCLUDED, Generator, specs
 
 
 @pytest.mark.campaign

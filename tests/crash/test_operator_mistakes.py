@@ -11,7 +11,7 @@ from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.node.identity import manifest, stamps
 from respkv.raft import identity
-from tests.crash.directories import cluster_with, keys, replace_directory, save, wait_identified, wipe, write
+from tests.crash.harness.directories import cluster_with, keys, replace_directory, save, wait_identified, wipe, write
 from tests.released.version import CURRENT, Version, single
 from tests.support.cluster import TestCluster, running_cluster, wait_until
 

@@ -1,4 +1,4 @@
-"""Partitions of real links: by proxies (`tests.crash.network.Mesh`), which work everywhere, and in the kernel."""
+"""Partitions of real links: by proxies (`tests.crash.harness.network.Mesh`), which always work, and in the kernel."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.isolated import unavailable_reason
-from tests.crash.network import Mesh
+from tests.crash.harness.isolated import unavailable_reason
+from tests.crash.harness.network import Mesh
 from tests.support.cluster import ROOT, START_S, NodeProcess, environment, free_ports
 
 pytestmark = pytest.mark.campaign

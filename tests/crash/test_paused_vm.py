@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from respkv.tunables import Tunables
-from tests.crash.inject import Injector
+from tests.crash.harness.inject import Injector
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, running_cluster
 
 FROZEN_S = 1.5  # long enough for another node to become leader

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash import queues
+from tests.crash.harness import queues
 from tests.support.cluster import running_cluster
 
 pytestmark = pytest.mark.campaign

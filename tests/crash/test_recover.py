@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from respkv.tunables import Tunables
-from tests.crash.directories import replace_directory, save, wipe
-from tests.crash.growth import status
-from tests.crash.survivors import fill, has_alice, start, voters
+from tests.crash.harness.directories import replace_directory, save, wipe
+from tests.crash.harness.growth import status
+from tests.crash.harness.survivors import fill, has_alice, start, voters
 from tests.released.version import CURRENT, single
 from tests.support.certificates import Authority
 from tests.support.cluster import running_cluster, wait_until

@@ -16,8 +16,8 @@ from respkv.node.identity import manifest
 from respkv.raft import identity, journal_reader
 from respkv.raft.configuration import CONFIGURATION
 from respkv.raft.segment import list_segments
-from tests.crash.directories import replace_directory, save
-from tests.crash.survivors import fill, has_alice, start, voters
+from tests.crash.harness.directories import replace_directory, save
+from tests.crash.harness.survivors import fill, has_alice, start, voters
 from tests.released.version import single
 from tests.support.cluster import TestCluster, running_cluster, wait_until
 from tests.support.fault_disk import FaultDisk

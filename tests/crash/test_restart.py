@@ -12,7 +12,7 @@ import pytest
 import redis
 
 from respkv.tunables import Tunables
-from tests.crash.writers import check, wait_for_progress, writing
+from tests.crash.harness.writers import check, wait_for_progress, writing
 from tests.support.cluster import (
     DEFAULT_OPTIONS,
     ROOT,

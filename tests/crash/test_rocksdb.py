@@ -16,10 +16,10 @@ import redis
 from respkv.cli import main
 from respkv.storage import opening
 from respkv.tunables import Tunables
-from tests.crash import full_disk
-from tests.crash.directories import flip, is_repaired
-from tests.crash.isolated import isolated, unavailable_reason
-from tests.crash.writers import check, wait_for_progress, writing
+from tests.crash.harness import full_disk
+from tests.crash.harness.directories import flip, is_repaired
+from tests.crash.harness.isolated import isolated, unavailable_reason
+from tests.crash.harness.writers import check, wait_for_progress, writing
 from tests.support.clock import LONG_S
 from tests.support.cluster import (
     ROOT,

@@ -13,7 +13,7 @@ import pytest
 from respkv.admin.client import Client, ClientError
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.version import __version__
-from tests.crash.runbook_steps import (
+from tests.crash.harness.runbook_steps import (
     FOUNDERS,
     KILL,
     MORE_THAN_ANY_DISK,

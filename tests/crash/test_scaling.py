@@ -13,9 +13,9 @@ import pytest
 from respkv.admin.client import Address
 from respkv.admin.transfer import files
 from respkv.admin.transfer.export.exporting import write_export
-from tests.crash.application import cluster_client
-from tests.crash.growth import UNDISTURBED
-from tests.crash.scaling import LARGE_VALUE, SMALL_KEYS, ScalingTrial
+from tests.crash.harness.application import cluster_client
+from tests.crash.harness.growth import UNDISTURBED
+from tests.crash.harness.scaling import LARGE_VALUE, SMALL_KEYS, ScalingTrial
 from tests.released import datatypes
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
 from tests.support.wire import Wire

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.crash.growth import UNDISTURBED, command_line, wait_connected
+from tests.crash.harness.growth import UNDISTURBED, command_line, wait_connected
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 from tests.support.wire import Wire
 

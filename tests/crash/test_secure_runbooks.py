@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import ClientError, parse_info
-from tests.crash.runbook_steps import (
+from tests.crash.harness.runbook_steps import (
     FOUNDERS,
     KILL,
     MORE_THAN_ANY_DISK,

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.crash.network import Mesh
-from tests.crash.sentinel import FAULTS, failed_master, sentinel_cluster
+from tests.crash.harness.network import Mesh
+from tests.crash.harness.sentinel import FAULTS, failed_master, sentinel_cluster
 from tests.support.cluster import ROOT, NodeProcess, TestCluster, running_cluster, wait_until
 from tests.support.sentinel import agreed_master, enable_sentinel, sentinel_port
 from tests.support.wire import HOST, Wire

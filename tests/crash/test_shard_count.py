@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.directories import lose_everything
+from tests.crash.harness.directories import lose_everything
 from tests.support.cluster import NodeProcess, running_cluster, wait_until
 
 

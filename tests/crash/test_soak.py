@@ -20,7 +20,7 @@ from typing import NamedTuple
 import pytest
 
 from respkv.tunables import Tunables
-from tests.crash.soak_load import TRACKED_KEYS_PER_VISITOR, VISITORS, Key, Load
+from tests.crash.harness.soak_load import TRACKED_KEYS_PER_VISITOR, VISITORS, Key, Load
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, NodeProcess, TestCluster, wait_until
 from tests.support.engines import ENGINE
 from tests.support.running import stable_cluster

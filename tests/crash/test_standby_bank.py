@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat.import_sources import Sources
-from tests.crash.standby_bank import StandbyBank
+from tests.crash.harness.standby_bank import StandbyBank
 from tests.support.cluster import running_cluster
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from respkv.tunables import Tunables
-from tests.crash import nemesis
-from tests.crash.clients import FAR_EXPIRY_S
-from tests.crash.trial import Trial
+from tests.crash.harness import nemesis
+from tests.crash.harness.clients import FAR_EXPIRY_S
+from tests.crash.harness.trial import Trial
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STABLE_LEADERS, wait_until
 
 pytestmark = pytest.mark.campaign

@@ -16,7 +16,7 @@ import redis
 
 import respkv
 from respkv.tunables import TUNABLES_VARIABLE
-from tests.crash.isolated import isolated, unavailable_reason
+from tests.crash.harness.isolated import isolated, unavailable_reason
 from tests.support.cluster import ROOT, wait_until
 
 pytest_plugins = ["pytester"]

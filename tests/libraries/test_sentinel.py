@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.sentinel import FAULTS, failed_master, sentinel_cluster
+from tests.crash.harness.sentinel import FAULTS, failed_master, sentinel_cluster
 from tests.libraries.library import DEFAULT_TIMEOUT, HERE, Library, wait_for_progress
 from tests.support.sentinel import sentinel_port
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from respkv.cluster.map import NEWEST_VERSION
-from tests.crash.writers import check, wait_for_progress, writing
+from tests.crash.harness.writers import check, wait_for_progress, writing
 from tests.released.load import wait_for_round, writing_collections
 from tests.released.version import CURRENT, VERSION_1_PEERS, Program, cluster
 from tests.support.cluster import STOP_S, NodeProcess, TestCluster, wait_until

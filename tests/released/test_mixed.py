@@ -14,7 +14,7 @@ from respkv.admin.client import Address
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.tunables import Tunables
-from tests.crash.writers import check, wait_for_progress, writing
+from tests.crash.harness.writers import check, wait_for_progress, writing
 from tests.released import datatypes, workload
 from tests.released.checks import assert_holds, change
 from tests.released.load import wait_for_round, writing_collections

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.writers import check, wait_for_progress, writing
+from tests.crash.harness.writers import check, wait_for_progress, writing
 from tests.released import datatypes
 from tests.released.version import CURRENT, Program, Version, cluster, peers_since
 from tests.support.cluster import STABLE_LEADERS, START_S, wait_until

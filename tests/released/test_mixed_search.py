@@ -12,7 +12,7 @@ from random import Random
 import pytest
 import redis
 
-from tests.crash.growth import command_line, wait_connected
+from tests.crash.harness.growth import command_line, wait_connected
 from tests.released.version import VERSION_3_PEERS, Program, Version, cluster, peers_since, single
 from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster, wait_until
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.writers import check, wait_for_progress, writing
+from tests.crash.harness.writers import check, wait_for_progress, writing
 from tests.released import workload
 from tests.released.version import CURRENT, VERSIONS, Program, cluster
 from tests.support.cluster import NodeProcess

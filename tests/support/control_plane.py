@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from tests.crash.isolated import isolated, unavailable_reason
+from tests.crash.harness.isolated import isolated, unavailable_reason
 from tests.support.certificates import Authority
 from tests.support.cluster import wait_until
 from tests.support.deployment import TOOLS

@@ -1,8 +1,8 @@
 """Emulated machines for running documented commands and deployment files unchanged.
 
 A machine is a network namespace on a private bridge, with its own directory in place of the root directory. Creating
-one needs the private namespaces of `tests.crash.isolated`, so a test passes its scenario to `run_isolated`, which runs
-it there in a new process. All processes of a scenario end with it.
+one needs the private namespaces of `tests.crash.harness.isolated`, so a test passes its scenario to `run_isolated`,
+which runs it there in a new process. All processes of a scenario end with it.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import Address, Client
-from tests.crash.isolated import isolated, unavailable_reason
-from tests.crash.network import ip
+from tests.crash.harness.isolated import isolated, unavailable_reason
+from tests.crash.harness.network import ip
 from tests.support.cluster import DEFAULT_OPTIONS, REPLY_S, ROOT, environment, wait_until
 
 SCENARIO_S = 500

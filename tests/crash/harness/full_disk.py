@@ -1,6 +1,6 @@
-"""`python -m tests.crash.full_disk DIRECTORY` runs nodes on file systems of a few megabytes that really fill up.
+"""`python -m tests.crash.harness.full_disk DIRECTORY` runs nodes on file systems of a few megabytes that fill up.
 
-Run it inside `tests.crash.isolated`, which permits the mounts. The scenarios are:
+Run it inside `tests.crash.harness.isolated`, which permits the mounts. The scenarios are:
 
 1. All nodes run out of space. Clients free some by deleting keys while other files leave little more than the last
 reserve, and then by deleting one large collection.

@@ -1,12 +1,12 @@
 """A trial whose cluster adds and removes shards while the clients run.
 
     with ScalingTrial(directory, shards=1) as trial:
-        trial.change("shard", "add")        # see tests.crash.migration_faults for changes under faults
+        trial.change("shard", "add")        # see tests.crash.harness.migration_faults for changes under faults
         trial.verify()
 
-Besides the linearizability check and the queues and scripts of `tests.crash.application`, it has cross-shard
-transactions (`tests.crash.bank`), a consumer group (`tests.crash.queues`), and keys of every type in several databases
-(`tests.released.datatypes`).
+Besides the linearizability check and the queues and scripts of `tests.crash.harness.application`, it has cross-shard
+transactions (`tests.crash.harness.bank`), a consumer group (`tests.crash.harness.queues`), and keys of every type in
+several databases (`tests.released.datatypes`).
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Self
 
-from tests.crash import bank, queues
-from tests.crash.application import Consumer, Producer
-from tests.crash.breakpoints import Breakpoints
-from tests.crash.clients import Connection, KeyspaceChecker
-from tests.crash.growth import MembershipTrial
+from tests.crash.harness import bank, queues
+from tests.crash.harness.application import Consumer, Producer
+from tests.crash.harness.breakpoints import Breakpoints
+from tests.crash.harness.clients import Connection, KeyspaceChecker
+from tests.crash.harness.growth import MembershipTrial
 from tests.released import datatypes
 from tests.support.cluster import STABLE_LEADERS, NodeProcess, wait_until
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from respkv.admin.transfer import files
 from respkv.keyspace import rdb
-from tests.crash.growth import status
-from tests.crash.scaling import LARGE_KEY, LARGE_VALUE, SMALL_KEYS, ScalingTrial
+from tests.crash.harness.growth import status
+from tests.crash.harness.scaling import LARGE_KEY, LARGE_VALUE, SMALL_KEYS, ScalingTrial
 from tests.support.cluster import NodeProcess, wait_until
 
 FILLER_KEYS = [b"filler:%d" % number for number in range(120)]

@@ -1,4 +1,4 @@
-"""Kills nodes at exact steps (`tests.crash.breakpoints`) of adding and removing shards. Each change must complete."""
+"""Kills nodes at exact steps (`tests.crash.harness.breakpoints`) of shard changes. Each change must complete."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from respkv.admin.client import Address, Client, ClientError
-from tests.crash.breakpoints import MIGRATION_STEPS, ROUTES, Hit, Point
-from tests.crash.change_faults import last_elected
-from tests.crash.scaling import ScalingTrial
+from tests.crash.harness.breakpoints import MIGRATION_STEPS, ROUTES, Hit, Point
+from tests.crash.harness.change_faults import last_elected
+from tests.crash.harness.scaling import ScalingTrial
 from tests.support.cluster import REPLY_S, START_S, NodeProcess, wait_until
 
 FROM_0, TO_0, BETWEEN_OTHERS = ROUTES

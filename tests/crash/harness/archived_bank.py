@@ -14,7 +14,7 @@ from typing import Any
 from respkv.admin.backup.opening import open_destination
 from respkv.admin.transfer import files
 from respkv.keyspace import rdb
-from tests.crash.bank import Bank, Data, Teller
+from tests.crash.harness.bank import Bank, Data, Teller
 from tests.support.archiving import ArchiverProcess, now_us, periods, restored, wait_restorable
 from tests.support.cluster import ROOT, START_S, TestCluster, environment, wait_until
 

@@ -29,7 +29,7 @@ from respkv.admin.transfer import files
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.keyspace import rdb
-from tests.crash.trial import Trial
+from tests.crash.harness.trial import Trial
 from tests.support.cluster import NodeProcess, TestCluster
 
 TELLERS = 32

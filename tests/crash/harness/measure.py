@@ -16,7 +16,7 @@ from pathlib import Path
 
 import hiredis
 
-from tests.crash.clients import Connection
+from tests.crash.harness.clients import Connection
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 # Respkv's defaults, not the small files and the long timeout of tests.

@@ -20,7 +20,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from tests.crash.clients import Command, Connection
+from tests.crash.harness.clients import Command, Connection
 from tests.support.cluster import START_S, NodeProcess
 
 USER, PASSWORD = "app", "app's password"

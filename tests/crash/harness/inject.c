@@ -19,7 +19,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-struct faults { /* tests/crash/inject.py: FAULTS */
+struct faults { /* tests/crash/harness/inject.py: FAULTS */
     volatile int64_t clock_ms;
     volatile int64_t frozen_ms;
     volatile int32_t sync_errno;

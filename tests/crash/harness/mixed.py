@@ -1,7 +1,7 @@
-"""`python -m tests.crash.mixed [--seed N] [--seeds N] [--seconds S]`: all features at once, on three real nodes.
+"""`python -m tests.crash.harness.mixed [--seed N] [--seeds N] [--seconds S]`: all features at once, on three nodes.
 
-Clients send random commands (`tests.crash.mixed_commands`) to all nodes, on both ports, pipelined or one at a time.
-Meanwhile other threads change settings and users, make disks count as full, transfer leadership and kill scripts.
+Clients send random commands (`tests.crash.harness.mixed_commands`) to all nodes, on both ports, pipelined or one at a
+time. Meanwhile other threads change settings and users, make disks count as full, transfer leadership and kill scripts.
 Any reply is acceptable except an internal error. A run fails if a node exits, leaves a client without an answer, logs
 an exception or rejects a peer's message, or if after a round the replicas differ or the cluster does not accept writes.
 
@@ -27,7 +27,7 @@ from typing import Final
 
 import hiredis
 
-from tests.crash.mixed_commands import LIBRARY, PASSWORD, USERS, Command, Generator, default_settings
+from tests.crash.harness.mixed_commands import LIBRARY, PASSWORD, USERS, Command, Generator, default_settings
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 CLIENTS: Final = 24

@@ -1,4 +1,4 @@
-"""Random commands and settings for `tests.crash.mixed`, generated from a seed.
+"""Random commands and settings for `tests.crash.harness.mixed`, generated from a seed.
 
 Commands come from the command table and their arguments from its syntax declarations, and settings from the live
 options of CONFIG SET. A new command or option is therefore covered without a change here. Most arguments are plausible,

@@ -6,7 +6,7 @@ does, and delivers it after healing. Neither a close nor a new connection crosse
 
 `Namespaces` uses the kernel instead, with one network namespace per node on a bridge. A cut is a neighbor entry with an
 unreachable address, so packets are dropped silently. It requires root in private namespaces; see
-`tests.crash.isolated`.
+`tests.crash.harness.isolated`.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from respkv.admin.client import ClientError
-from tests.crash.clients import CONSTANT_KEYS
+from tests.crash.harness.clients import CONSTANT_KEYS
 from tests.support.cluster import REPLY_S, NodeProcess, TestCluster
 
 CLIENTS_MAX = 3

@@ -14,11 +14,11 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from tests.crash.network import separate
+from tests.crash.harness.network import separate
 from tests.support.cluster import NodeProcess, wait_until
 
 if TYPE_CHECKING:
-    from tests.crash.trial import Trial
+    from tests.crash.harness.trial import Trial
 
 Nodes = list[NodeProcess]
 DAY_MS = 86_400_000

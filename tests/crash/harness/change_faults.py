@@ -18,8 +18,8 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from tests.crash.growth import MembershipTrial, command_line, status
-from tests.crash.network import separate
+from tests.crash.harness.growth import MembershipTrial, command_line, status
+from tests.crash.harness.network import separate
 from tests.support.cluster import START_S, NodeProcess, wait_until
 
 Words = tuple[str, ...]

@@ -3,7 +3,7 @@
     with MembershipTrial(directory, nodes=1) as trial:
         trial.join()                                # n2, with clients of its own
         trial.join()
-        trial.change("shard", "replicas", "3")      # see tests.crash.change_faults for changes under faults
+        trial.change("shard", "replicas", "3")      # see tests.crash.harness.change_faults for changes under faults
         trial.verify()
 
 The cluster starts with more data than its logs retain, so that every new replica needs a snapshot.
@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import Any, Self
 
 from respkv.tunables import Tunables
-from tests.crash import application
-from tests.crash.application import Consumer, Ledger, Producer, Subscriber
-from tests.crash.clients import Connection, KeyspaceChecker
-from tests.crash.inject import Injector
-from tests.crash.network import Mesh
-from tests.crash.trial import Trial
+from tests.crash.harness import application
+from tests.crash.harness.application import Consumer, Ledger, Producer, Subscriber
+from tests.crash.harness.clients import Connection, KeyspaceChecker
+from tests.crash.harness.inject import Injector
+from tests.crash.harness.network import Mesh
+from tests.crash.harness.trial import Trial
 from tests.support.cluster import ROOT, STABLE_LINKS, START_S, STOP_S, NodeProcess, TestCluster, environment, wait_until
 
 BULK_VALUE = bytes(range(256)) * 400
@@ -56,7 +56,7 @@ def wait_connected(cluster: TestCluster) -> None:
 
 
 class MembershipTrial(Trial):
-    """A `Trial` in which nodes join and leave. Every node also has the clients of `tests.crash.application`.
+    """A `Trial` in which nodes join and leave. Every node also has the clients of `tests.crash.harness.application`.
 
     Attributes:
         removed: the nodes that have left the cluster. `cluster.nodes` has the others.

@@ -22,11 +22,11 @@ from typing import Self
 import hiredis
 
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
-from tests.crash import nemesis
-from tests.crash.clients import Client, Connection, Groups, KeyspaceChecker, constant_keys
-from tests.crash.inject import Injector
-from tests.crash.network import Mesh, Namespaces, Network
-from tests.crash.outdated_maps import OutdatedMaps
+from tests.crash.harness import nemesis
+from tests.crash.harness.clients import Client, Connection, Groups, KeyspaceChecker, constant_keys
+from tests.crash.harness.inject import Injector
+from tests.crash.harness.network import Mesh, Namespaces, Network
+from tests.crash.harness.outdated_maps import OutdatedMaps
 from tests.sim.checks.linearizable import History, check
 from tests.support.cluster import STOP_S, NodeProcess, TestCluster, wait_until
 
@@ -39,7 +39,7 @@ READ_KEYS = 200
 class Trial:
     """A cluster with clients, under faults.
 
-    `network` is "mesh" (proxies), "namespaces" (only inside `tests.crash.isolated`) or "plain". `think_s` is a
+    `network` is "mesh" (proxies), "namespaces" (only inside `tests.crash.harness.isolated`) or "plain". `think_s` is a
     client's mean pause between pipelines.
     """
 

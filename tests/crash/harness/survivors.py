@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.crash.growth import status
+from tests.crash.harness.growth import status
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
 from tests.support.recovery import KEYS, write_keys
 

@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from tests.crash.clients import Connection
+from tests.crash.harness.clients import Connection
 from tests.support.cluster import REPLY_S, START_S, NodeProcess, TestCluster, wait_until
 from tests.support.write_log import WriteLog
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from tests.crash.network import Mesh, separate
+from tests.crash.harness.network import Mesh, separate
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster
 from tests.support.sentinel import agreed_master, enable_sentinel
 

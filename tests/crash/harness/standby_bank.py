@@ -21,8 +21,8 @@ from respkv.admin.backup.times import format_time, parse_time_us
 from respkv.admin.client import Address
 from respkv.admin.standby.position import StandbyPosition
 from tests.compat.import_sources import Connection
-from tests.crash.archived_bank import MARGIN_US, ArchivedBank
-from tests.crash.bank import ACCOUNTS, Actor
+from tests.crash.harness.archived_bank import MARGIN_US, ArchivedBank
+from tests.crash.harness.bank import ACCOUNTS, Actor
 from tests.support.archiving import now_us, wait_restorable
 from tests.support.cluster import ROOT, STOP_S, TestCluster, environment, wait_until
 

@@ -77,7 +77,7 @@ class Breakpoints:
 
     def attach(self, node: NodeProcess) -> None:
         """Takes effect at the node's next start."""
-        node.launcher = "tests.crash.breakpoints"
+        node.launcher = "tests.crash.harness.breakpoints"
         node.variables[_DIRECTORY] = str(self._directory)
 
     def arm(self, points: Iterable[Point]) -> None:

@@ -1,7 +1,8 @@
-"""`python -m tests.crash.full_follower DIRECTORY ENGINE SHARDS` gives one node of three a disk that really fills up.
+"""`python -m tests.crash.harness.full_follower DIRECTORY ENGINE SHARDS` gives one node of three a disk that fills up.
 
-Run it inside `tests.crash.isolated`, which permits the mount. Another program fills the disk first, and then the data
-outgrows it. Each time the node must stay up, serve its clients, restart on the full disk and catch up by itself.
+Run it inside `tests.crash.harness.isolated`, which permits the mount. Another program fills the disk first, and then
+the data outgrows it. Each time the node must stay up, serve its clients, restart on the full disk and catch up by
+itself.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from pathlib import Path
 from random import Random
 
 from respkv.tunables import Tunables
-from tests.crash.full_disk import OPTIONS, Disk
+from tests.crash.harness.full_disk import OPTIONS, Disk
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 DISK_MB = 48

@@ -1,0 +1,1 @@
+"""The trials, faults, workloads and checks that the crash tests share."""
