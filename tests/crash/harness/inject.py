@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
-from tests.crash.hook.sitecustomize import Faults
+from tests.crash.harness.hook.sitecustomize import Faults
 from tests.support.cluster import ROOT, NodeProcess
 
 SOURCE = Path(__file__).with_name("inject.c")
