@@ -11,7 +11,10 @@ from respkv.config.tree import Cluster, Config, options
 
 SECRET_LENGTH_MIN: Final = 32  # 128 bits as hexadecimal digits
 _REMEDIES: Final = {
-    "requirepass": "apply them with `respkv reset-users DIR` or remove them; `default` in `user` or `aclfile` wins",
+    "requirepass": (
+        "unless you are changing the password, apply them with `respkv reset-users DIR` or remove them; "
+        "`default` in `user` or `aclfile` wins"
+    ),
     "user": "apply them with `respkv reset-users DIR`, or update them from ACL LIST",
     "aclfile": "apply them with ACL LOAD, or update them with ACL SAVE",
 }
