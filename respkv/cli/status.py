@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -16,6 +17,7 @@ from respkv.admin.summary import NodeSummary, ReplicaSummary, Summary, check
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import cell, console, print_error, say
 from respkv.config import Config, parsing
+from respkv.suggestions import URL_VARIABLE
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
 
 def address_of(url: str, argument: str = "--url") -> Address:
     """Parses a server's URL. Raises ConfigError, which names the command-line `argument`."""
+    if argument == "--url" and url == os.environ.get(URL_VARIABLE):
+        argument = URL_VARIABLE
     with parsing(argument):
         return Address.parse(url)
 

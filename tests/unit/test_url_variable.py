@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from respkv import suggestions
-from respkv.cli.commands import app
+from respkv.cli.commands import app, run
+from respkv.config import ConfigError
 
 URL = "rediss://db-0.db-peers:6379"
 
@@ -35,3 +36,10 @@ def test_a_suggestion_for_the_local_node_overrides_the_variable() -> None:
     with suggestions.command_line():
         suggestions.use_server("127.0.0.1:6379", {})
         assert suggestions.command("status").endswith("status --url 127.0.0.1:6379")
+
+
+@pytest.mark.parametrize("url", ["", "http://db"])
+def test_an_invalid_value_names_the_variable(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RESPKVCLI_URL", url)
+    with pytest.raises(ConfigError, match="RESPKVCLI_URL"):
+        run(["status"])
