@@ -233,7 +233,7 @@ class ServerComponents:
             run_id=self.process.run_id,
             before_copying_counts=self._before_copying_counts,
         )
-        self._build_dispatch(node)
+        self._build_execution(node)
         self.resources = ResourceComponents(config, node, self.replicas, self.clients, self.timekeeper)
         self._build_control(node)
         self.backup = BackupComponents(config, node, self.clients)
@@ -383,7 +383,7 @@ class ServerComponents:
         )
         self.gate = Gate(self.maps, self.handles, self.clients, self.migration_stats, self.clock)
 
-    def _build_dispatch(self, node: NodeParts) -> None:
+    def _build_execution(self, node: NodeParts) -> None:
         config, router = self.config.config, self.router
         self.pause = Pause(self.events.peer_messages, self._pause_changed, self.clock)
         self.cross_shard = CrossShard(

@@ -1,6 +1,7 @@
 """Installs the signal handlers of a node and of the other commands.
 
-A handler may run between any two statements of the main thread, even within another handler, so it must take no lock.
+A handler may run between any two statements of the main thread, even within another handler, so it must take no lock
+that this thread may hold.
 """
 
 from __future__ import annotations

@@ -153,7 +153,7 @@ class Worker:
         self._thread.join()
 
     def abandon(self) -> None:
-        """Lets the first thread end after its jobs, without waiting for one that may hang."""
+        """Tells this worker's own thread to end after its jobs, without waiting for one that may hang."""
         self._jobs.append(None)
         self._ready.release()
 

@@ -21,6 +21,7 @@ class ReplicaContext:
     """The node's configuration and resources, as each `Replica` receives them.
 
     Attributes:
+        send: sends a message to a node, and returns False if it was dropped.
         fatal: stops the node immediately.
         unix_ms: returns the time of day, by which keys expire. None reads the clock's wall time.
         snapshot_limit: the rate limit of all snapshot transfers together.

@@ -92,6 +92,7 @@ class Replica:
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
         self._large_index = 0  # of a chunk of the latest large command
 
+        # Each step uses the components of the earlier ones.
         configuration = self._open_store(context, epoch, invitation)
         self.indexing = IndexingTask(handle, context.worker, hooks.announce_stall, context.fatal)
         machine = Machine(self.engine, context.unix_ms, self._clock, self._machine_settings(hooks))
