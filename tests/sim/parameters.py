@@ -127,7 +127,7 @@ class Parameters:
     window_bytes: int = 8 << 20
     message_bytes: int = 1 << 20
     return_after_s: float = 3.0
-    busy_per_s: float = 500.0  # see respkv.shard.replica.placement
+    busy_per_s: float = 500.0  # see respkv.shard.replica.leader_placement
     skewed_clients: bool = False  # most clients connect to one node
     sync_s: tuple[float, float] = (0.0005, 0.004)
     appendfsync: str = "always"  # with any other policy, a power failure may lose acknowledged writes

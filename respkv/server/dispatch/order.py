@@ -4,7 +4,7 @@ A shard executes a connection's commands in order, so most need not wait. `Order
 `Kind` of next command, what must not be in flight. The general route pauses the connection while a command must wait,
 and the batched route leaves such a command to the general route. docs/internals/message-order.md has the reasons.
 
-`respkv.server.events.placement` ends the bursts of tracking clients and subscribers before they reach either route.
+`respkv.server.events.invalidation_order` ends the bursts of tracking clients and subscribers before either route.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from respkv.server.dispatch.batched.parked import UnpipelinedRead
 from respkv.server.dispatch.batched.planner import Planner
 from respkv.server.dispatch.batched.route import REPLY_BYTES_MAX, BatchedRoute, UnpipelinedWrite
 from respkv.server.dispatch.general import GeneralRoute
-from respkv.server.events.placement import count_through_script
+from respkv.server.events.invalidation_order import count_through_script
 from respkv.server.events.tracking import Tracking
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper

@@ -3,7 +3,7 @@
 Messages accumulate while commands execute and are sent with the replies, in one write per client. They are queued after
 the replies to the client's earlier commands, including those that are still pending, so that an invalidation never
 arrives before the value that it invalidates. They overtake only a command that waits for a key or for replicas.
-`respkv.server.events.placement` puts some invalidations earlier.
+`respkv.server.events.invalidation_order` puts some invalidations earlier.
 
 A slow client is disconnected: immediately above the hard limit of `client-output-buffer-limit pubsub`, or after staying
 above the soft limit for too long. There is no other bound on the buffer, and no publisher waits for it.

@@ -25,8 +25,8 @@ from respkv.keyspace.system import client_key
 from respkv.reply import Push
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
+from respkv.server.events.invalidation_order import Placement, count_ready
 from respkv.server.events.outbox import Outbox
-from respkv.server.events.placement import Placement, count_ready
 from respkv.server.session.subscriptions import TrackingState
 
 _CHANNEL: Final = b"__redis__:invalidate"

@@ -18,8 +18,8 @@ from respkv.cluster.map import REPAIR_VERSION
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ReportView
 from respkv.server.limits.degradation import Degradation
+from respkv.shard.replica.leader_placement import COUNTED_CLIENTS_MAX
 from respkv.shard.replica.leader_transfer import ClusterFacts, NodeFacts
-from respkv.shard.replica.placement import COUNTED_CLIENTS_MAX
 from respkv.shard.replica.replica import Replica
 from respkv.system.clock import Clock
 

@@ -16,9 +16,9 @@ from respkv.search import libraries
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.execution import Execution
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+from respkv.shard.replica.leader_placement import Placement
 from respkv.shard.replica.leadership import Cause, Fitness, Transfer, fittest, next_leader
 from respkv.shard.replica.membership import Membership
-from respkv.shard.replica.placement import Placement
 from respkv.shard.replica.repair import Repair
 from respkv.shard.replica.replacement import Condition, able_successors
 

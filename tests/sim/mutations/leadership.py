@@ -6,9 +6,9 @@ from typing import Any
 
 from respkv.server.limits import cluster_facts
 from respkv.shard.replica import leader_transfer
+from respkv.shard.replica.leader_placement import Placement
 from respkv.shard.replica.leader_transfer import LeaderTransfers
 from respkv.shard.replica.leadership import Cause
-from respkv.shard.replica.placement import Placement
 from respkv.shard.replica.replacement import Condition
 from tests.sim.mutations.planting import Replace, mutation, wrap
 

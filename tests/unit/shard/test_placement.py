@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.shard.replica.placement import BOUNCE_BACKOFFS, Placement
+from respkv.shard.replica.leader_placement import BOUNCE_BACKOFFS, Placement
 from respkv.tunables import DEFAULT_TUNABLES
 
 BACKOFF_S = DEFAULT_TUNABLES.placement_backoff_s
