@@ -246,7 +246,7 @@ def _corruption_seams(world: World) -> list[tuple[Any, str, Any]]:
         parameters, group = world.parameters, handle.group
         successors = able_successors(group) if handle.leads else []
         if parameters.corrupts:
-            return world.corruption.has_hit_all(successors, handle.shard, key)
+            return all(world.corruption.has_hit(name, handle.shard, key) for name in successors)
         if successors or not handle.leads:
             return False
         # A follower cannot take over if it has halted, or if it needs a snapshot.

@@ -83,6 +83,9 @@ class BlockCorruption(Corruption):
         units = frozenset((number, _grouped(unit)) for number, unit in span.units)
         return super()._flip_if_permitted(node, shard, path, replace(span, units=units))
 
+    def _unit_of(self, key: bytes) -> Unit:
+        return _grouped(key)
+
     def _losses(self, shard: int) -> Iterator[tuple[str, Unit]]:
         return ((name, _grouped(unit)) for name, unit in super()._losses(shard))
 
@@ -126,6 +129,11 @@ class LostBlocks(BlockCorruption, LostCopies):
                 self.flip(node, shard, path, Span("end of a file", max(0, size_bytes - 50), size_bytes))
                 if node.up:
                     self.reveal(node)
+
+    def has_hit(self, name: str, shard: int, key: bytes | None) -> bool:
+        """The cost of the two faults above is not measured, so they may have hit any key of the replica."""
+        is_unmeasured = any(not flip.units for flip in self._flips_of(self._world.nodes[name], shard))
+        return is_unmeasured or super().has_hit(name, shard, key)
 
     def _durable_contents(self) -> list[bytes]:
         return [path.read_bytes() for _, path in self._all_data_files() if not _is_unfinished(path)]

@@ -180,9 +180,13 @@ class Corruption:
         is_back = any(flip.node is node and flip.files() for flip in self._journal_flips)
         return is_back or bool(self._flips_of(node, None)) or self.journals.has_hit(node)
 
-    def has_hit_all(self, names: list[str], shard: int, key: bytes | None) -> bool:
-        """Returns whether each of these nodes has lost its copy of `key`, or any data if the key is unknown."""
-        return set(names) <= {name for name, unit in self._losses(shard) if key is None or unit in (key, EVERYTHING)}
+    def has_hit(self, name: str, shard: int, key: bytes | None) -> bool:
+        """Returns whether a node has lost its copy of `key`, or any data of the shard if the key is unknown."""
+        lost = {unit for node, unit in self._losses(shard) if node == name}
+        return bool(lost if key is None else lost & {self._unit_of(key), EVERYTHING})
+
+    def _unit_of(self, key: bytes) -> Unit:
+        return key
 
     def _flips_of(self, node: SimNode, shard: int | None) -> list[Flip]:
         return [flip for flip in self.flips if flip.node is node and flip.shard == shard]

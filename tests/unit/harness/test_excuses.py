@@ -154,9 +154,9 @@ def test_a_corruption_error_needs_a_leader_without_an_intact_copy_at_that_time(w
 
 def test_a_replica_lacks_only_the_keys_that_were_corrupted_on_it(world):
     world.corruption.flips.append(Flip(world.nodes["b"], 0, "file", 0, 0, frozenset({(0, b"k")})))
-    assert world.corruption.has_hit_all(["b"], 0, b"k")
-    assert not world.corruption.has_hit_all(["b"], 0, b"other")
-    assert not world.corruption.has_hit_all(["b", "c"], 0, b"k")
+    assert world.corruption.has_hit("b", 0, b"k")
+    assert not world.corruption.has_hit("b", 0, b"other")
+    assert not world.corruption.has_hit("c", 0, b"k")
 
 
 @pytest.mark.parametrize(
