@@ -32,6 +32,8 @@ kind: ConfigMap
 metadata:
   name: respkv-maintenance
   labels: {app.kubernetes.io/name: respkv}
+  annotations:  # lets `helm upgrade` detect a changed name
+    respkv/chart: respkv
 data: {}
 ---
 # Stable names for the pods: respkv-0.respkv-peers and so on.
@@ -66,8 +68,6 @@ kind: StatefulSet
 metadata:
   name: respkv
   labels: {app.kubernetes.io/name: respkv}
-  annotations:  # lets `helm upgrade` detect a changed name
-    respkv/chart: respkv
 spec:
   replicas: 3  # run `respkv node remove` before you lower this
   serviceName: respkv-peers
@@ -213,4 +213,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum 1e44515df779.
+# Generated from the Helm chart in conf/chart; checksum ce7ddc6dab10.

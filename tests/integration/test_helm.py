@@ -316,8 +316,12 @@ def test_founders_and_shards_are_fixed_while_volumes_exist(namespace: Namespace)
 
 
 def test_the_name_is_fixed(namespace: Namespace) -> None:
+    deploy(namespace)
+    namespace.helm("uninstall", "respkv")  # what it keeps must not count as the release's name
     deploy(namespace, "fullnameOverride=cache")
-    refused(namespace, saying="Set fullnameOverride=cache")
+    refused(namespace, saying=r"Set fullnameOverride=cache\.")
+    namespace.kubectl("delete", "statefulset", "cache")
+    refused(namespace, saying=r"Set fullnameOverride=cache\.")
     deploy(namespace, "fullnameOverride=cache")
 
 

@@ -8,14 +8,15 @@
 {{- $stop := print "stop all nodes with `" $kubectl " delete statefulset,pod -l app.kubernetes.io/name=" $name
     " --cascade=foreground`, which keeps the volumes, and upgrade again." -}}
 
-{{- /* The name. */ -}}
+{{- /* The name. Unlike the StatefulSet and the node ids, NAME-maintenance exists exactly as long as the release. */ -}}
 {{- if and .Release.IsUpgrade (not $set) -}}
-  {{- range (lookup "apps/v1" "StatefulSet" $namespace "").items -}}
+  {{- range (lookup "v1" "ConfigMap" $namespace "").items -}}
     {{- $annotations := .metadata.annotations | default dict -}}
-    {{- if and (eq (get $annotations "meta.helm.sh/release-name") $.Release.Name)
+    {{- $oldName := trimSuffix "-maintenance" .metadata.name -}}
+    {{- if and (ne $oldName $name) (eq (get $annotations "meta.helm.sh/release-name") $.Release.Name)
         (eq (get $annotations "respkv/chart") (dir $.Template.BasePath)) -}}
       {{- fail (print "The name cannot change to " $name ", because an empty cluster would replace this one. "
-          "Set fullnameOverride=" .metadata.name ".") -}}
+          "Set fullnameOverride=" $oldName ".") -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}

@@ -19,4 +19,6 @@ kind: ConfigMap
 metadata:
   name: {{ $name }}-maintenance
   labels: {{ $labels }}
+  annotations:  # lets `helm upgrade` detect a changed name
+    respkv/chart: {{ dir .Template.BasePath }}
 data: {}

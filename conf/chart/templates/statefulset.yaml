@@ -12,8 +12,6 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{ $labels }}
-  annotations:  # lets `helm upgrade` detect a changed name
-    respkv/chart: {{ dir .Template.BasePath }}
 spec:
   replicas: {{ .Values.nodes }}  # run `respkv node remove` before you lower this
   serviceName: {{ $name }}-peers
