@@ -4,7 +4,7 @@
 # cluster and refuses unsafe changes. `helm rollback`, `helm template` and Argo CD cannot make that comparison.
 
 image:
-  repository: respkv  # your build of conf/Dockerfile
+  repository: ""  # required: your build of conf/Dockerfile, without the tag, such as registry.example/respkv
   tag: ""  # empty means the chart's appVersion; TAG@sha256:... pins a digest
   pullPolicy: IfNotPresent
 imagePullSecrets: []  # such as [{name: registry}]

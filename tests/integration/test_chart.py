@@ -14,7 +14,7 @@ import pytest
 from respkv.cli.commands import app
 from respkv.config import load
 from respkv.version import __version__
-from tests.support.chart import CHART, HELM, OPTION_NAMES, Refused, helm, manifests, option_names, render, stamp
+from tests.support.chart import CHART, HELM, IMAGE, OPTION_NAMES, Refused, helm, manifests, option_names, render, stamp
 from tests.support.cluster import START_S
 from tests.support.deployment import BACKUP_MANIFEST, MANIFEST, TOOLS, manifest
 from tests.support.machines import require
@@ -95,6 +95,7 @@ class TestRendering:
 
     @pytest.mark.campaign
     def test_all_features_pass_the_linter_and_the_kubernetes_schemas(self, tmp_path: Path) -> None:
+        helm("lint", "--strict", CHART, values={"image": {}})
         helm("lint", "--strict", CHART, values=EVERYTHING)
         file = tmp_path / "all.yaml"
         file.write_text(helm("template", CHART, values=EVERYTHING | {"serviceMonitor": {"enabled": False}}))
@@ -135,8 +136,8 @@ class TestRendering:
         ]
         parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
         (tmp_path / "Chart.yaml").write_text(json.dumps(parent))
-        cache = {"enabled": True, "options": {"timeout": 1}, "fixedUser": False}
-        values = {"global": {"a": 1}, "cache": cache, "unused": {"enabled": False}}
+        cache = IMAGE | {"enabled": True, "options": {"timeout": 1}, "fixedUser": False}
+        values = {"global": {"a": 1}, "cache": cache, "job_Queue": IMAGE, "unused": {"enabled": False}}
         (tmp_path / "values.yaml").write_text(json.dumps(values))
         objects = render(release="shop", chart=tmp_path)
         assert {name for kind, name in objects if kind == "StatefulSet"} == {"shop-cache", "shop-job-queue"}
@@ -199,6 +200,7 @@ class TestRendering:
             ({"tls": {"enable": True}}, "enable"),
             ({"tls": {"enabled": "false"}}, "boolean"),
             ({"image": {"repository": "respkv:1"}}, "repository"),
+            ({"image": {}}, "Set image.repository.*with -f"),
             ({"image": {"tag": 0.7}}, "tag"),
             ({"shards": 101}, "shards"),
             ({"founders": 2}, "founders"),

@@ -15,7 +15,7 @@ import pytest
 
 from respkv.config import Config
 from tests.released.version import CURRENT, LATEST
-from tests.support.chart import CHART
+from tests.support.chart import CHART, IMAGE
 from tests.support.cluster import wait_until
 from tests.support.control_plane import ControlPlane, Namespace, ToolError, running_control_plane
 
@@ -40,6 +40,7 @@ def namespace(control_plane: ControlPlane) -> Namespace:
 
 def deploy(namespace: Namespace, *values: str, release: str = "respkv", chart: Path = CHART) -> None:
     """Installs or upgrades a release. Values that are not given return to their defaults."""
+    values = ("image.repository=respkv", *values)
     namespace.helm("upgrade", "--install", "--reset-values", release, chart, *(f"--set={value}" for value in values))
 
 
@@ -126,6 +127,7 @@ def test_a_parent_chart_includes_the_chart_under_two_aliases(namespace: Namespac
     ]
     parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
     (tmp_path / "Chart.yaml").write_text(json.dumps(parent))
+    (tmp_path / "values.yaml").write_text(json.dumps({"cache": IMAGE, "jobQueue": IMAGE}))
     deploy(namespace, "global.team=shop", "jobQueue.enabled=false", chart=tmp_path)
     pods, generated = uids(namespace.wait_pods(3)), credentials(namespace, "respkv-cache")
 
@@ -292,7 +294,7 @@ def test_an_upgrade_does_not_undo_kubectl_scale(namespace: Namespace) -> None:
     # Helm 4 uses server-side apply, under which kubectl now owns the field too.
     with pytest.raises(ToolError, match=r"conflict.*\.spec\.replicas"):
         deploy(namespace, "nodes=5")
-    namespace.helm("upgrade", "respkv", CHART, "--set=nodes=5", "--force-conflicts")
+    namespace.helm("upgrade", "respkv", CHART, "--reuse-values", "--set=nodes=5", "--force-conflicts")
     namespace.wait_pods(5)
 
 

@@ -21,6 +21,7 @@ from tests.support.deployment import BACKUP_MANIFEST, MANIFEST, TOOLS, load_yaml
 CHART = ROOT / "conf/chart"
 OPTION_NAMES = CHART / "options.txt"
 HELM = TOOLS / "helm"
+IMAGE = {"image": {"repository": "respkv"}}  # the only required value
 
 _NODES_HEADER = """\
 # A three-node respkv cluster. docs/kubernetes.md explains how to create the Secret, scale the cluster and upgrade it.
@@ -44,7 +45,7 @@ def helm(*arguments: str | Path, values: Mapping[str, Any] | None = None) -> str
     """Runs a Helm command that needs no cluster, and returns its output. Raises Refused."""
     done = subprocess.run(
         [HELM, *arguments, "--values=-"],
-        input=json.dumps(values or {}),
+        input=json.dumps({**IMAGE, **(values or {})}),
         env={"KUBECONFIG": os.devnull},
         capture_output=True,
         text=True,

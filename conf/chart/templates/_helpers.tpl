@@ -10,7 +10,9 @@
 {{- end -}}
 
 {{- define "respkv.image" -}}
-  {{- .Values.image.repository }}:{{ include "respkv.text" (.Values.image.tag | default .Chart.AppVersion) -}}
+  {{- $message := print "Set image.repository to your build of conf/Dockerfile. `helm upgrade --set` discards earlier "
+      "values, so always pass your values file with -f." -}}
+  {{- required $message .Values.image.repository }}:{{ include "respkv.text" (.Values.image.tag | default .Chart.AppVersion) -}}
 {{- end -}}
 
 {{- define "respkv.authSecret" -}}
