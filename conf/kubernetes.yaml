@@ -213,4 +213,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum bfda345bf85d.
+# Generated from the Helm chart in conf/chart; checksum 9d2a560624ca.

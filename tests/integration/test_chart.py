@@ -63,6 +63,13 @@ def memory_limit(quantity: str | int | None) -> Values:
     return {"resources": {"limits": {"memory": quantity}}}
 
 
+def render_notes(directory: Path, values: Values) -> str:
+    # `helm template` omits the notes, and Helm 3 contacts a cluster even for a dry run.
+    chart = shutil.copytree(CHART, directory / "chart")
+    (chart / "templates/notes.yaml").write_text('notes: {{ include "respkv/templates/NOTES.txt" . | quote }}')
+    return helm("template", "shop", chart, "--namespace=live", "--show-only=templates/notes.yaml", values=values)
+
+
 def test_the_generated_files_are_current() -> None:
     assert OPTION_NAMES.read_text() == option_names(), REGENERATE
     for file in (MANIFEST, BACKUP_MANIFEST):
@@ -154,12 +161,15 @@ class TestRendering:
         assert "RESPKV_JOIN" not in variables(pod(render({"founders": 1, "nodes": 1})))
 
     def test_the_notes_restart_only_the_nodes_of_their_release(self, tmp_path: Path) -> None:
-        # `helm template` omits the notes, and Helm 3 contacts a cluster even for a dry run.
-        chart = shutil.copytree(CHART, tmp_path / "chart")
-        (chart / "templates/notes.yaml").write_text('notes: {{ include "respkv/templates/NOTES.txt" . | quote }}')
-        notes = helm("template", "shop", chart, "--namespace=live", "--show-only=templates/notes.yaml")
+        notes = render_notes(tmp_path, {})
         assert "get pods -l app.kubernetes.io/name=shop-respkv -o name" in notes
         assert notes.count("kubectl ") == notes.count("kubectl -n live ")
+
+    @pytest.mark.parametrize(("enabled", "disabled"), [("tls", "backup"), ("backup", "tls")])
+    def test_the_notes_warn_of_values_without_effect(self, tmp_path: Path, enabled: str, disabled: str) -> None:
+        values: Values = {"tls": {"existingSecret": "own"}, "backup": {"destination": "s3://bucket/prefix"}}
+        values[enabled]["enabled"] = True
+        assert re.findall(r"no effect without (\w+)", render_notes(tmp_path, values)) == [disabled]
 
     @pytest.mark.ci_cases(3)
     @pytest.mark.parametrize(
