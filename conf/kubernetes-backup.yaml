@@ -58,4 +58,4 @@ spec:
               memory: 512Mi
             requests:
               cpu: 250m
-# Generated from the Helm chart in conf/chart; checksum 99caae9e034e.
+# Generated from the Helm chart in conf/chart; checksum a972caf0c847.

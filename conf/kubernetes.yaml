@@ -213,4 +213,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum 9d2a560624ca.
+# Generated from the Helm chart in conf/chart; checksum f1d09061f8ca.

@@ -2,6 +2,8 @@
 #
 # `helm upgrade` restarts no node; its notes print the commands that do. It compares these values with the installed
 # cluster and refuses unsafe changes. `helm rollback`, `helm template` and Argo CD cannot make that comparison.
+#
+# Names of Kubernetes objects have only lowercase letters, digits, hyphens and dots, such as shop-cache.
 
 image:
   repository: ""  # required: your build of conf/Dockerfile, without the tag, such as registry.example/respkv
@@ -16,6 +18,7 @@ fullnameOverride: ""
 # The number of pods. Those beyond the founders hold no data until you give them replicas with `respkv shard`.
 nodes: 3
 # To lower `nodes` by one, run `respkv node remove` for the last pod's node, and confirm its id here.
+# Keep it until that pod has a new id in NAME-node-ids, so that the chart can refuse to reuse the old one.
 removedNode: ""
 # The nodes (1, 3 or 5) and shards of a new cluster. Each founder gets a replica of every shard.
 # Neither value can change later: use `nodes` and `respkv shard`. One founder is for development, and needs `nodes: 1`.
@@ -24,13 +27,13 @@ shards: 1
 
 # Each node's volume; see docs/sizing.md. `helm uninstall` keeps the volumes, the Secret and the node ids.
 storage:
-  size: 10Gi
+  size: 10Gi  # a Kubernetes quantity, such as 500Mi or 10G, but not 10GB
   className: ""  # empty means the default class
 
 # A node uses about one core. The memory request defaults to the limit. Below 2Gi, see docs/sizing.md#in-a-container.
 resources:
-  requests: {cpu: "1"}
-  limits: {memory: 2Gi}
+  requests: {cpu: "1"}  # such as 2, 0.5 or 500m
+  limits: {memory: 2Gi}  # such as 512Mi or 4G, but not 4gb
 # `maxmemory` as a percentage of the memory limit. It counts keys, search indexes and cached collections; the rest is
 # for buffers, snapshots and the kernel's cache. It is not set with 0, without a limit, or with the RocksDB engine.
 maxmemoryPercent: 40
@@ -64,7 +67,7 @@ backup:
   existingSecret: ""  # a Secret with the AWS_* variables
   existingClaim: ""  # a PersistentVolumeClaim to mount at /backup
   serviceAccountName: ""
-  retention: 7d
+  retention: 7d  # like baseEvery, in s, m, h, d or w, such as 36h or 1d12h
   baseEvery: 1d
   resources:  # its memory does not grow with the data
     requests: {cpu: 250m}
@@ -73,10 +76,11 @@ backup:
 # For the Prometheus Operator. It sets the labels for conf/alerts.yml: job=respkv, service=NAME and node=POD.
 serviceMonitor:
   enabled: false
-  interval: 15s
+  interval: 15s  # in s, m or h, such as 1m30s
   labels: {}  # those by which your Prometheus selects ServiceMonitors
 
 # Further options from docs/reference/options.md, such as {max-data-bytes: 4gb, maxmemory-policy: allkeys-lru}.
+# The chart checks only their names. A node checks the values when it starts, and exits if one is invalid.
 options: {}
 # Further variables of the nodes, for options that come from a Secret.
 extraEnv: []

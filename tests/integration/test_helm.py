@@ -310,7 +310,7 @@ def test_founders_and_shards_are_fixed_while_volumes_exist(namespace: Namespace)
     namespace.helm("uninstall", "respkv")
     namespace.wait_pods(0)
     refused(namespace, "nodes=5", saying="Set shards=2")
-    refused(namespace, "shards=2", saying="nodes=5")
+    refused(namespace, "shards=2", saying="Set nodes=5.*delete the claims data-respkv-0 to data-respkv-4")
     namespace.kubectl("delete", "pvc", "--all")
     run_remedy(namespace, refused(namespace, saying="node ids of an earlier cluster"))
     deploy(namespace, "founders=1", "nodes=1")
@@ -330,7 +330,7 @@ def test_the_name_is_fixed(namespace: Namespace) -> None:
 def test_storage_changes_through_a_new_stateful_set_that_keeps_the_pods(namespace: Namespace) -> None:
     deploy(namespace)
     pods = uids(namespace.wait_pods(3))
-    refused(namespace, "storage.className=fast", saying='storage.size=10Gi and storage.className=""')
+    refused(namespace, "storage.className=fast", saying='storage.size=10Gi and storage.className="".*Pending')
     deploy(namespace, "storage.size=10240Mi", "storage.className=")
     run_remedy(namespace, refused(namespace, "storage.size=20Gi", saying="storage is immutable"))
     # The pods still run, so the other checks still apply.

@@ -55,6 +55,10 @@
   {{- $id := get $ids $pod | default $pod -}}
   {{- $remove := print "Run `" $kubectl " exec -it " $name "-0 -- /opt/respkv/bin/respkv node remove " $id "`, and "
       "then upgrade with nodes=" $last " and removedNode=" $id ". To keep all nodes, set nodes=" $installed.nodes "." -}}
+  {{- if not $set -}}
+    {{- $remove = print "The volumes belong to a cluster of " $installed.nodes " nodes. Set nodes=" $installed.nodes
+        ". Or, to discard all its data, delete the claims data-" $name "-0 to data-" $pod "." -}}
+  {{- end -}}
   {{- if lt (int .Values.nodes) $last -}}
     {{- fail (print "nodes can be lowered only by one at a time. " $remove) -}}
   {{- else if eq (int .Values.nodes) $last -}}
@@ -100,7 +104,8 @@
       (ne $class (get .Values.storage "className")) -}}
     {{- fail (print "A StatefulSet's storage is immutable. Set storage.size=" $size " and storage.className="
         (quote $class) ". Or run `" $kubectl " delete statefulset " $name " --cascade=orphan`, which keeps the pods, "
-        "and upgrade again. That affects only new volumes, so also expand the claims data-" $name "-*.") -}}
+        "and upgrade again. That affects only new volumes, so also expand the claims data-" $name "-*. If a wrong "
+        "class left claims Pending, delete those claims and their pods after the upgrade.") -}}
   {{- end -}}
 {{- end -}}
 
