@@ -230,7 +230,8 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
     backup = _backup(nodes)
     lagging = _catch_up_warnings(shards)
     warnings = wrong_data + outages + shortages + lagging + _search_warnings(nodes) + links
-    warnings += _backup_warnings(backup) + _certificate_warnings(nodes) + settings + idle + zones
+    warnings += _backup_warnings(backup) + _certificate_warnings(nodes) + _tls_reload_warnings(nodes)
+    warnings += settings + idle + zones
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
         healthy=serves and not wrong_data and not isolated and not lagging,
@@ -510,6 +511,15 @@ def _certificate_warnings(nodes: Sequence[NodeStatus]) -> list[str]:
         f"the {kind} certificate of {', '.join(names)} {when}: renew it; if the files are already new, look for"
         " certificates_not_renewed in the log"
         for (kind, when), names in overdue.items()
+    ]
+
+
+def _tls_reload_warnings(nodes: Sequence[NodeStatus]) -> list[str]:
+    return [
+        f"{node.node} has rejected its new TLS files, and may fail with them after a restart: look for"
+        " certificates_not_renewed in its log; under systemd, this is expected until a restart loads a new key"
+        for node in nodes
+        if node.info.get("tls_reload_failed") == "1"
     ]
 
 

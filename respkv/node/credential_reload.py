@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import errno
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
@@ -135,6 +136,10 @@ class CertificateReloader(Reloader):
         self._is_forced = False
         live.guard(self._check_config)
         live.watch(self._on_config_change)
+
+    def has_failed(self) -> bool:
+        """Returns whether the current files were rejected. A missing file may have been deleted on purpose."""
+        return bool(self._problem) and errno.ENOENT not in self._last_stamp
 
     def force(self) -> None:
         """Reloads the files now, even if they are unchanged or the node's own CAs reject its certificate."""

@@ -148,6 +148,7 @@ class Node:
         self._connection_limit = ConnectionLimit(self.live, core.replicas.values(), lambda: len(core.topology.nodes))
         self._listeners = ClientListeners(self._loop, self.live, server.connect, server.clients.capacity.pending)
         self._use_tls(self._certificates.contexts)
+        server.process.has_tls_reload_failed = self._certificates.has_failed
         self._keep_running(self._sync_periodically())
         if endpoint is not None:
             endpoint.attach(server.metric_sources, self._fsync_seconds, self._pending_max)

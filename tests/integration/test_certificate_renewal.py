@@ -82,3 +82,8 @@ def test_a_standby_follows_through_a_ca_rotation(tmp_path: Path, capsys: pytest.
                     assert node.call("CLIENT", "KILL", "TYPE", "normal")
                 write(b"after")
         assert "expires in" not in status()
+        tool = tmp_path / "tool.pem"
+        tool.write_bytes(own.read_bytes())
+        own.write_text("not a certificate")
+        own = tool  # `status` still needs a usable one
+        wait_until(lambda: "n1 has rejected its new TLS files" in status(), "the status has a warning")

@@ -19,6 +19,7 @@ class ProcessInfo:
         self.started_at = clock.unix_s()
         self.startup_bytes = process_memory().used
         self.certificates: dict[str, Validity] = {}  # by role
+        self.has_tls_reload_failed: Callable[[], bool] = lambda: False
 
 
 @dataclass(frozen=True, slots=True)

@@ -109,6 +109,7 @@ def respkv(sources: MetricSources) -> Fields:
         "peers_tls": sum(link.is_tls for link in sources.peers.links.values()),
         **{f"tls_{role}_start_time": each.start for role, each in sources.process.certificates.items()},
         **{f"tls_{role}_expiry_time": each.expiry for role, each in sources.process.certificates.items()},
+        "tls_reload_failed": int(sources.process.has_tls_reload_failed()),
         "engine": config.engine,
         "appendfsync": config.appendfsync,
         "read_mode": config.read_mode,

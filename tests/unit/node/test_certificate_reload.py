@@ -129,6 +129,7 @@ def test_unusable_files_are_logged_once_and_the_finished_ones_are_loaded(
     damage()
     [logged] = node.poll()
     assert reason in logged
+    assert node.reloader.has_failed() == KEY.exists()
     node.live.set({"maxmemory": "1gb"})  # other options remain changeable
     assert not node.used
     with capture_logs() as logs:
@@ -137,6 +138,7 @@ def test_unusable_files_are_logged_once_and_the_finished_ones_are_loaded(
 
     write(issued())
     assert node.poll() == RENEWED
+    assert not node.reloader.has_failed()
     assert tool.context() is tool.context() is not old
     assert (tool.context().check_hostname, tool.context().verify_mode) == (False, ssl.CERT_REQUIRED)
 
