@@ -548,11 +548,16 @@ def _address_warnings(nodes: Sequence[NodeStatus], views: Sequence[ClusterStatus
         if _state(node, views) == "unreachable"
     ]
     return unreachable + [
-        f"the report of {node.node} was relayed ({node.direct_error}): that is normal behind NAT; otherwise check its"
-        " client ports, and if it has moved, run `respkv node address`"
+        f"the report of {node.node} was relayed ({node.direct_error}): {_relay_remedy(node.direct_error)}"
         for node in nodes
         if node.direct_error
     ]
+
+
+def _relay_remedy(direct_error: str) -> str:
+    if "certificate verify failed" in direct_error:
+        return "check its certificate, which clients may reject too"
+    return "that is normal behind NAT; otherwise check its client ports, and if it has moved, run `respkv node address`"
 
 
 def _idle_node_warnings(status: ClusterStatus) -> list[str]:

@@ -427,3 +427,17 @@ def test_an_overdue_certificate_causes_a_warning_but_no_failure(
     summary = summarize(nodes)
     assert [each.partition(":")[0] for each in summary.warnings] == ([warning] if warning else [])
     assert summary.healthy
+
+
+@pytest.mark.parametrize(
+    ("error", "remedy"),
+    [
+        ("certificate verify failed: certificate has expired", "check its certificate"),
+        ("Connection refused", "that is normal behind NAT"),
+    ],
+)
+def test_the_remedy_for_a_relayed_report_fits_its_cause(error: str, remedy: str) -> None:
+    nodes = [responding("n1", None, "leader"), responding("n2", None)]
+    nodes[1].direct_error = error
+    [warning] = summarize(nodes).warnings
+    assert f"({error}): {remedy}" in warning
