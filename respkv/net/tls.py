@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import re
 import ssl
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -140,6 +141,14 @@ def _validity(config: Config) -> dict[str, Validity]:
             return b""
 
     return validity_by_role(read("tls-cert-file"), read("tls-ca-cert-file") + read("tls-ca-cert-dir"))
+
+
+def validity_problem(contexts: Contexts) -> str:
+    """Returns why the node's certificate is outside its validity period, or ""."""
+    validity, now = contexts.validity.get("node"), time.time()
+    if validity is None or validity.start <= now <= validity.expiry:
+        return ""
+    return "the certificate is not yet valid" if now < validity.start else "the certificate has expired"
 
 
 def peer_problem(peers: PeerTls) -> str:

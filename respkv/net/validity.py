@@ -1,6 +1,6 @@
 """Reads the validity periods of X.509 certificates (RFC 5280), which `ssl` does not reveal for a context's own chain.
 
-The results serve only for monitoring: no signature is verified.
+The results must not establish trust: no signature is verified.
 """
 
 from __future__ import annotations

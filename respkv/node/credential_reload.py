@@ -130,6 +130,7 @@ class CertificateReloader(Reloader):
     def __init__(self, live: Live, use: Callable[[tls.Contexts], None]) -> None:
         super().__init__(live, "tls-cert-file")
         self.contexts = tls.load(live.config)
+        self._warn_if_invalid()
         self._staged = self.contexts  # loaded for a CONFIG SET, which another guard may still reject
         self._use = use
         self._last_stamp = self.contexts.stamp
@@ -142,7 +143,7 @@ class CertificateReloader(Reloader):
         return bool(self._problem) and errno.ENOENT not in self._last_stamp
 
     def force(self) -> None:
-        """Reloads the files now, even if they are unchanged or the node's own CAs reject its certificate."""
+        """Reloads the files now, even if they are unchanged or clients or peers would reject the certificate."""
         self._is_forced = True
         self._wake.set()
 
@@ -167,7 +168,7 @@ class CertificateReloader(Reloader):
             return
         new = await self._in_thread(lambda: tls.reload(config))
         if not is_forced:
-            await self._in_thread(lambda: _check_peers_accept(new, old))
+            await self._in_thread(lambda: _check_replacement(new, old))
         if self.contexts is old:  # otherwise CONFIG SET has installed newer ones
             self._install(new)
 
@@ -176,12 +177,21 @@ class CertificateReloader(Reloader):
         self._use(contexts)
         if tls.is_used(self._live.config):
             log.info("certificates_renewed")
+            self._warn_if_invalid()
+
+    def _warn_if_invalid(self) -> None:
+        if problem := tls.validity_problem(self.contexts):
+            log.warning("certificate_not_valid", reason=problem)
 
     def _log_problem(self, option: str, reason: str) -> None:
         log.warning("certificates_not_renewed", option=option, reason=reason)
 
 
-def _check_peers_accept(new: tls.Contexts, old: tls.Contexts) -> None:
-    """Raises ConfigError if peers would accept only `old`. Once that has expired, `new` may at least serve clients."""
-    if (problem := tls.peer_problem(new.peers)) and not tls.peer_problem(old.peers):
-        raise ConfigError("tls-cert-file", f"{problem}; to use it nevertheless, send SIGHUP")
+def _check_replacement(new: tls.Contexts, old: tls.Contexts) -> None:
+    """Raises ConfigError if `new` fails a check that `old` passes. If both fail it, `new` is no worse."""
+    for problem, old_problem in (
+        (tls.validity_problem(new), tls.validity_problem(old)),
+        (tls.peer_problem(new.peers), tls.peer_problem(old.peers)),
+    ):
+        if problem and not old_problem:
+            raise ConfigError("tls-cert-file", f"{problem}; to use it nevertheless, send SIGHUP")

@@ -156,9 +156,25 @@ def test_a_certificate_that_has_expired_is_replaced_even_by_one_that_peers_would
     leaf = ROOT.issue_cert("localhost", not_after=datetime.now(UTC) + timedelta(seconds=1.5))
     write({CERT: leaf.cert_chain_pems[0].bytes(), KEY: leaf.private_key_pem.bytes()})
     node.reloader.force()
-    assert node.poll(1) == RENEWED
+    assert RENEWED[0] in node.poll(1)
     write(issued(trustme.CA()) | {CA: ROOT.cert_pem.bytes()})
     wait_until(lambda: RENEWED[0] in node.poll(), "the old certificate expires and is replaced")
+
+
+@pytest.mark.parametrize(("days", "problem"), [(-3, "has expired"), (1, "is not yet valid")])
+def test_a_certificate_replaces_a_valid_one_only_within_its_validity_period(
+    node: Node, monkeypatch: pytest.MonkeyPatch, days: int, problem: str
+) -> None:
+    node.live.set({"tls-cluster": "no"})
+    start = datetime.now(UTC) + timedelta(days)
+    leaf = ROOT.issue_cert("localhost", not_before=start, not_after=start + timedelta(1))
+    write({CERT: leaf.cert_chain_pems[0].bytes(), KEY: leaf.private_key_pem.bytes()})
+    assert node.poll() == [f"the certificate {problem}; to use it nevertheless, send SIGHUP"]
+    with capture_logs() as logs:
+        Node(node.runner)  # a starting node has no other certificate
+    assert [entry["event"] for entry in logs] == ["certificate_not_valid"]
+    monkeypatch.setattr("time.time", start.timestamp)
+    assert node.poll() == RENEWED
 
 
 def test_an_unusable_file_in_the_ca_directory_does_not_prevent_a_renewal(node: Node) -> None:
