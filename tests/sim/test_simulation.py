@@ -35,6 +35,7 @@ from tests.sim.parameters import (
     MIGRATIONS_FROM,
     ORDER_FROM,
     OVERLOAD_FROM,
+    READ_BURSTS_FROM,
     ROCKSDB_FROM,
     SLOW_LINKS_FROM,
     choose,
@@ -99,6 +100,7 @@ FAMILIES = {
         16,
         ("turn taken", "batch dropped", "batch cut", "batch divided", "told of a drop", "refused as dropped"),
     ),
+    "read bursts": (READ_BURSTS_FROM + 450, 1, ("read group",)),
 }
 
 

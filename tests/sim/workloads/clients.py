@@ -41,6 +41,7 @@ class Client:
         self.number = number
         self.node: SimNode | None = None
         self.stopped = False
+        self.latency_s = LATENCY_S
         self.waiting: list[Operation] = []
         self._replies: list[Any] = []
         self._unsent: list[bytes] = []
@@ -150,7 +151,7 @@ class Client:
             self._later(timeout_s, partial(self._time_out, len(world.history.operations)))
 
     def _send_next(self) -> None:
-        at = self.world.now + self._rng.uniform(*LATENCY_S)
+        at = self.world.now + self._rng.uniform(*self.latency_s)
         data = self._unsent.pop(0)
         # Only a command in a later packet gets into another batch or request, where it could overtake a waiting one.
         may_wait = self.world.parameters.has_cold_reads or self.world.parameters.cost_s
@@ -184,7 +185,7 @@ class Client:
 
     def _receive(self, epoch: int, data: bytes) -> None:
         """Delivers the server's output to the client after a delay, preserving its order."""
-        self._receives_at = max(self._receives_at, self.world.now + self._rng.uniform(*LATENCY_S))
+        self._receives_at = max(self._receives_at, self.world.now + self._rng.uniform(*self.latency_s))
         self.world.at(self._receives_at, None, partial(self._on_reply, epoch, data))
 
     def _on_reply(self, epoch: int, data: bytes) -> None:

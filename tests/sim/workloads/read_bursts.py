@@ -22,6 +22,8 @@ class ReadBursts:
         self._world = world
         self._rng = random.Random(f"read bursts {world.seed}")
         self._readers = [idle_client(world) for _ in range(READERS)]
+        for reader in self._readers:
+            reader.latency_s = (0.001, 0.001)  # the commands must arrive in one loop iteration
 
         def count_and_start(*args: Any) -> None:
             world.event_log.counts["read group"] += 1
