@@ -70,6 +70,7 @@ class _FlowControlledTransport(Transport):
         self._is_reading = True
         self.unsent: bytearray | None = None  # not None while the client does not read
         self._high_bytes = 0
+        self._discarded = client.discarded
 
     def set_protocol(self, protocol: asyncio.Protocol) -> None:
         self.protocol = protocol
@@ -98,6 +99,7 @@ class _FlowControlledTransport(Transport):
 
     def write(self, data: bytes) -> None:
         if self.closed:
+            self._discarded += data
             return
         if self.unsent is None:
             super().write(data)
@@ -155,6 +157,7 @@ class Socket:
         self.node = node
         self.address = address
         self.received = bytearray()
+        self.discarded = bytearray()  # what the server has written between the reset and its `connection_lost`
         self._on_output = on_output
         self._process_number = node.process_number
         self._timeout_s: float | None = REPLY_S

@@ -79,7 +79,7 @@ class JobQueue:
     def _may_lose(self, element: bytes) -> bool:
         """Returns whether a documented exception explains why an abandoned pop has not returned `element`."""
         excuses = self._world.excuses
-        if self.closed_during_pause and b"\n%b\r" % element in self._socket.received:
+        if self.closed_during_pause and b"\n%b\r" % element in self._socket.received + self._socket.discarded:
             return excuses.grant("element sent after the disconnect (pause)")
         due_at = excuses.recovered_at(self.closed_at + PUSH_BACK_S)
         if self._is_logged(element):

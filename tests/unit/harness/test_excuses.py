@@ -137,7 +137,7 @@ def test_only_a_fault_excuses_a_slow_reply_or_a_late_full_invalidation(world, de
 )
 def test_an_abandoned_pop_may_lose_only_an_element_that_a_fault_has_hit(world, fault, logged, late_output, is_excused):
     world.excuses.note(*fault)
-    queue = JobQueue(world, "jobs", 0, SimpleNamespace(node=world.nodes["a"], received=late_output))
+    queue = JobQueue(world, "jobs", 0, SimpleNamespace(node=world.nodes["a"], received=late_output, discarded=b""))
     queue.operations = [op("LPUSH q job1", 10, 10, 1), op("BRPOP q", 10)]
     queue.closed_during_pause = fault[0] is Cause.PAUSE
     if logged:
