@@ -104,6 +104,7 @@ def calls(value_bytes: int) -> dict[str, str]:
     """
     value = _placeholder("%v", value_bytes)
     key, new_key, own_key = (_placeholder(mark, KEY_BYTES) for mark in ("%k", "%n", "%c"))
+    own_key = [*"lock:", *own_key]  # otherwise it is one of the keys that fill creates
     is_absent = _message(target=(2, 1), key=(3, own_key), create_revision=(5, 0))
     is_owner = _message(target=(2, 3), key=(3, own_key), value=(7, value))
     create = _message(request_put=(2, _message(key=(1, own_key), value=(2, value), lease=(3, LEASE_ID))))
