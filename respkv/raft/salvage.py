@@ -4,7 +4,8 @@ A corrupt frame may have held anything: entries, a truncation, a vote. The frame
 about the final state. That state is taken from an outline after the last corrupt frame, and from the journal records
 that follow the outline. This restores every term, vote, voter status and tombstone, and the index and term of every
 entry, exactly as an intact journal would. Without such an outline nothing can be salvaged. Nor can it if the frames
-end before the receipt does, or at a place that is cut off or unreadable.
+end before the receipt does, or at a place that is cut off or unreadable, or if a torn tail continues in a later
+segment.
 
 The earlier frames only supply commands. An index and a term identify one entry (Raft's Log Matching Property), so it
 does not matter which frame, or which replica, a command comes from. An entry whose command is in no intact frame is a

@@ -36,6 +36,7 @@ from respkv.system.clock import Clock
 from tests.sim.checks.excuses import Cause
 from tests.sim.checks.invariants import Broken
 from tests.sim.disk import Image, Injected, ProcessDied, SimDisk
+from tests.sim.faults.corrupt_journals import could_lose_journal_to_tear
 from tests.sim.fetching import DiskReads, SimFetchPool
 from tests.sim.loop import Loop, SimSyncer, Worker
 from tests.sim.peers import PING_S, SimPeers
@@ -311,6 +312,7 @@ class SimNode:
         self.replicas = {}
         self.journal = None
         if power:
+            keeps_some = keeps_some and not could_lose_journal_to_tear(self)
             with self.disk.sparing("shard-*") if self.has_rocksdb else nullcontext():
                 self.disk.lose_power(keeps_some=keeps_some)
         self.world.ended(self)

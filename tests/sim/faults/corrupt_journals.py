@@ -114,9 +114,26 @@ def has_corrupt_journal(node):
     return False
 
 
+def could_lose_journal_to_tear(node):
+    """Returns whether a torn tail could cost the whole journal, where the account expects the loss of single frames."""
+    directory = node.disk.root / "journal"
+    if not (node.disk.is_corrupt and directory.exists() and has_corrupt_journal(node)):
+        return False
+    return bool(_tail_across_segments(segment.intact_frames(directory)))
+
+
+def _tail_across_segments(frames: list[segment.Frame]) -> list[segment.Frame]:
+    """Returns the frames from the last synced one on, if they span segments. Salvage refuses a tear among those."""
+    synced = max((frame.synced for frame in frames), default=0)
+    tail = [frame for frame in frames if frame.sequence >= synced]
+    return tail if len({frame.file for frame in tail}) > 1 else []
+
+
 def choose_journal_frame(directory: Path, rng: random.Random) -> tuple[Path, Span] | None:
     """Chooses a frame after whose corruption the journal can be salvaged: a synced outline follows it."""
     found = segment.intact_frames(directory)
+    if (tail := _tail_across_segments(found)) and tail[-1].sequence - tail[0].sequence >= len(tail):
+        return None  # it is torn
     synced = max((frame.synced for frame in found), default=0)
     # A power failure can take the last frames, and with them the evidence of a sync.
     synced = max((frame.synced for frame in found if frame.sequence <= synced), default=0)

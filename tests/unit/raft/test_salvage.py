@@ -164,6 +164,23 @@ def test_a_torn_tail_after_corruption_is_cut_as_usual(tmp_path):
     assert (shard_log.last_index, shard_log.missing) == (4, {2})
 
 
+def test_a_torn_tail_that_continues_in_a_later_segment_is_not_salvaged(tmp_path):
+    with closing(opened(tmp_path)) as journal:
+        journal.add(0)
+        for index in range(2, 9):
+            journal.logs[0].add(b"\0entry" * (1 if index < 6 else 400), index, 1)
+            journal.flush_and_wait() if index < 5 else journal.flush()
+            journal.write_outline()
+    frames = [frame for frame in scan(tmp_path)[0] if b"entry" in frame.body]
+    assert frames[3].file != frames[-1].file
+    (tmp_path / receipt.NAME).unlink()
+    corrupt(frames[3])
+    assert read_logs(tmp_path)[0][0].last_index == 4
+    corrupt(frames[0])
+    with pytest.raises(JournalCorrupt):
+        read_logs(tmp_path)
+
+
 def test_missing_and_restored_entries_survive_restarts(tmp_path):
     frames = write_entries(tmp_path)
     corrupt(frames[1])
