@@ -39,7 +39,15 @@ from respkv import errors
 from respkv.commands.waiting import undo_pop_command
 from respkv.reply import Reply, RespError
 from respkv.shard.pipeline.batcher import Batcher
-from respkv.shard.pipeline.blocked_client import HAS_OUTCOME, IN_SEARCH, WANTS_DATA, BlockedClient, Registration, State
+from respkv.shard.pipeline.blocked_client import (
+    HAS_DEADLINE,
+    HAS_OUTCOME,
+    IN_SEARCH,
+    WANTS_DATA,
+    BlockedClient,
+    Registration,
+    State,
+)
 from respkv.shard.pipeline.callers import submit
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.undelivered import Release, Undelivered, log_undelivered
@@ -101,7 +109,7 @@ class BlockedClients:
 
     def _enter(self, blocked: BlockedClient, state: State) -> None:
         blocked.state = state
-        if state is State.SERVED or state in IN_SEARCH:
+        if state in HAS_DEADLINE:
             blocked.deadline = self._batcher.now() + self._batcher.timeout_s
             self.timed[blocked.number] = blocked
         else:

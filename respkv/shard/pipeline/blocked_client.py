@@ -31,6 +31,7 @@ class State(Enum):
 
 WANTS_DATA: Final = (State.WAITING, State.UNRESOLVED)
 IN_SEARCH: Final = (State.UNRESOLVED, State.UNRESOLVED_WITHDRAWAL)
+HAS_DEADLINE: Final = (*IN_SEARCH, State.SERVED)
 HAS_OUTCOME: Final = (State.SERVED, State.DONE)
 
 
