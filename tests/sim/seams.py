@@ -30,7 +30,7 @@ from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.forward_client import ForwardClient
-from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches, Lateness
+from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches
 from respkv.shard.pipeline.proposer import Proposer
 from respkv.shard.pipeline.reads import Read, ReadResult, Reads
 from respkv.shard.replica import replica as replica_module
@@ -269,33 +269,26 @@ def _failed_batch_seams(world: World) -> list[tuple[Any, str, Any]]:
     """Returns the patches that show each failed batch to the invariants."""
 
     def fail(self: InFlightBatches, batch: ClientBatch, error: RespError) -> None:
-        if batch not in delayed:
-            world.invariants.check_failed_batch(self._shard.id, batch, error)
+        deadline = min(batch.deadline, relayed.get(id(batch), batch.deadline))
+        world.invariants.check_failed_batch(self._shard.id, deadline, error)
         fail_batch(self, batch, error)
 
+    def forwarded(self: InFlightBatches, *args: Any) -> None:
+        leader_deadlines[id(self.queue[0])] = world.clock() + world.timeout_ms / 1000
+        forward_batch(self, *args)
+
     def on_failed(self: ForwardClient, forward: ForwardedBatch, error: RespError) -> None:
-        # A delay notice or a deferred election extends the deadline beyond the leader's, and the next leader's.
-        if forward.lateness is not Lateness.ON_TIME or id(forward.batch) in postponed:
-            delayed.append(forward.batch)
+        # The leader does not know of this node's extensions of the deadline, and waits one timeout from the arrival.
+        relayed[id(forward.batch)] = leader_deadlines[id(forward.batch)]
         relay_failure(self, forward, error)
-        delayed.clear()
+        relayed.clear()
 
-    def postpone(self: InFlightBatches, until: float) -> None:
-        postponed.update({id(forward.batch): forward.batch for forward in self.forwards.values()})
-        postpone_batches(self, until)
-
-    def on_delayed(self: InFlightBatches, forward: ForwardedBatch, deadline: float) -> None:
-        postponed[id(forward.batch)] = forward.batch
-        delay_batch(self, forward, deadline)
-
-    postpone_batches, delay_batch = InFlightBatches.postpone, InFlightBatches.delayed
-    postponed: dict[int, ClientBatch] = {}
-    delayed: list[ClientBatch] = []
-    fail_batch, relay_failure = InFlightBatches.fail, ForwardClient._on_failed
+    leader_deadlines: dict[int, float] = {}  # by the id of a forwarded batch
+    relayed: dict[int, float] = {}  # the same, while the leader's failure of that batch is handled
+    fail_batch, forward_batch, relay_failure = InFlightBatches.fail, InFlightBatches.forwarded, ForwardClient._on_failed
     return [
         (InFlightBatches, "fail", fail),
-        (InFlightBatches, "postpone", postpone),
-        (InFlightBatches, "delayed", on_delayed),
+        (InFlightBatches, "forwarded", forwarded),
         (ForwardClient, "_on_failed", on_failed),
     ]
 

@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from respkv.cluster.map import ClusterMap
     from respkv.raft.log import ShardLog
     from respkv.reply import RespError
-    from respkv.shard.pipeline.batcher import ClientBatch
     from respkv.shard.state.machine import Machine
     from tests.sim.node import SimNode
     from tests.sim.replica import SimReplica
@@ -251,9 +250,9 @@ class InvariantChecker:
         groups = [each.group for node in self._world.up() for each in node.replicas.values() if each.machine is machine]
         return all(group.applied == group.log.last_index for group in groups)
 
-    def check_failed_batch(self, shard: int, batch: ClientBatch, error: RespError) -> None:
+    def check_failed_batch(self, shard: int, deadline: float, error: RespError) -> None:
         """Checks a batch that is failed to its client. One that was not applied must be retried until its deadline."""
-        left_s = batch.deadline - self._world.clock()
+        left_s = deadline - self._world.clock()
         is_early = left_s > EARLY * self._world.timeout_ms / 1000 and not self._world.parameters.clocks_freeze
         if error in (errors.cluster_down(), errors.leader_late()) and is_early:
             raise Broken(f"shard {shard}: a request that was not applied fails {left_s:.3f} s before its deadline")
