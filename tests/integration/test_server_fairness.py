@@ -36,6 +36,7 @@ def test_a_client_is_served_while_another_pipelines_thousands_of_expensive_comma
         assert done < MANY // 2
         assert other("PING") == b"PONG"
         assert [type(one.reply()) for _ in range(20)] == [type(first)] * 20
+        assert other("CLIENT KILL TYPE normal") >= 1  # after a mere disconnect, the node would finish the pipeline
 
 
 def test_a_long_pipeline_executes_each_command_once_and_in_order(port: int) -> None:
@@ -60,9 +61,9 @@ def test_a_client_that_quits_or_half_closes_gets_all_its_replies(port: int) -> N
         assert wire.rest().count(b"\r\n") == 100
 
 
-def test_the_pipeline_of_a_disconnected_client_is_discarded(port: int) -> None:
+def test_a_disconnected_client_is_removed_when_its_pipeline_ends(port: int) -> None:
     with Wire(port) as wire:
-        wire.send(*["DEBUG DIGEST"] * MANY)
+        wire.send(*["DEBUG DIGEST"] * 1000)
         assert wire.reply()
     with Wire(port) as wire:
         wait_until(lambda: bytes(wire("CLIENT LIST")).count(b"\n") == 1)
