@@ -113,7 +113,8 @@ class CachingWriter(_TrackingClient):
         self.send(*commands, *pipelined)
         if outcome_of((yield from self.replies(len(commands) + len(pipelined)))[len(commands) - 1]) != "applied":
             raise Disconnected  # the write may still overwrite a later one, so its keys are not used again
-        self._check_delay(sent_at, DEFAULT_TUNABLES.follow_up_timeout_s)
+        # A reply from the log waits for the leader's response only until the cluster timeout.
+        self._check_delay(sent_at, min(DEFAULT_TUNABLES.follow_up_timeout_s, self.world.timeout_ms / 1000))
         late, full_invalidations = self._cache.keys() & keys, self._full_invalidations
         yield from self.call(words("PING"))
         is_fully_invalidated = late and self._full_invalidations > full_invalidations
