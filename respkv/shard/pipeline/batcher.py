@@ -188,6 +188,11 @@ def replace_command(batches: list[ClientBatch], position: int, args: list[bytes]
             position -= len(run.commands)
 
 
+def _new_ok() -> bytes:
+    """Returns a distinct object, by whose identity a failed batch finds the provisional replies of its plain SETs."""
+    return bytes(bytearray(b"+OK\r\n"))
+
+
 class Batcher:
     """Collects the writes of this node's clients to one shard, in order.
 
@@ -211,7 +216,7 @@ class Batcher:
         self._close = close
         self.owner = owner
         self._on_first_write = on_first_write
-        self.ok = bytes(bytearray(b"+OK\r\n"))  # a distinct object, compared by identity
+        self.ok = _new_ok()
         self.slots: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
@@ -312,6 +317,7 @@ class Batcher:
         batch = self.batch(self.runs, self._sinks, self.callers, self._body, self.size, self._since)
         self.runs, self._sinks, self.callers, self._ops, self._body = [], [], [], None, []
         self.size, self.caller = 0, None
+        self.ok = _new_ok()  # a caller's later plain SETs may have another outcome
         if self.plain_sets:
             batch.plain_sets, self.plain_sets = self.plain_sets, []
         return batch

@@ -2,8 +2,12 @@
 
 import asyncio
 from functools import partial
+from unittest.mock import Mock
+
+import pytest
 
 from respkv import errors
+from respkv.server.clients.batches import PipelineBatch
 from respkv.shard.pipeline.batcher import Batcher
 from respkv.shard.pipeline.callers import awaited, finish, gather, submit
 from respkv.tunables import Tunables
@@ -82,3 +86,17 @@ def test_a_reply_can_be_awaited_and_may_arrive_after_cancellation():
         return await kept
 
     assert asyncio.run(scenario()) == 2
+
+
+@pytest.mark.parametrize("failing", [0, 1])
+def test_the_plain_sets_of_one_pipeline_get_the_outcomes_of_their_own_batches(failing):
+    batcher, pipeline, batches = new_batcher(), PipelineBatch(Mock(), 0, [], []), []
+    for key in (b"a", b"b"):
+        batcher.join(pipeline)
+        batcher.put(0, key, b"v")
+        pipeline.replies.append(batcher.ok)
+        batches.append(batcher.seal())
+    batches[1 - failing].applied([])
+    batches[failing].fail(errors.cluster_down())
+    assert pipeline.replies[failing].startswith(b"-CLUSTERDOWN")
+    assert pipeline.replies[1 - failing] == b"+OK\r\n"
