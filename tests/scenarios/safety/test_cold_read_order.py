@@ -58,6 +58,18 @@ def test_a_write_follows_the_cold_write_of_its_connection():
             assert (wire.outcomes(), sim.call("a", "GET {k}cold")) == ([b"old", b"OK"], b"new"), case
 
 
+@finds("provisional_ok_shared")
+def test_an_applied_set_keeps_its_reply_when_the_rest_of_its_pipeline_fails():
+    with Sim() as sim:
+        make_cold(sim)
+        wire = sim.send("a", "SET {k}hot first", "MULTI", "APPEND {k}cold er", "EXEC", "SET {k}hot second")
+        sim.run_until(lambda: sim.call("b", "GET {k}hot") == b"first")
+        sim.isolate("a")
+        first, *_, second = wire.outcomes()
+        assert first == b"OK"
+        assert "CLUSTERDOWN" in str(second)
+
+
 def check_reads_in_order(name):
     with Sim() as sim:
         for case in product(["GET {k}cold"], ("GET {k}hot", "GETRANGE {k}hot 0 -1"), (0, WAIT_S)):

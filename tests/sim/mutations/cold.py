@@ -6,6 +6,7 @@ from math import inf
 from unittest.mock import patch
 
 from respkv.keyspace.suspension import Suspender
+from respkv.shard.pipeline import batcher
 from respkv.shard.pipeline.cold_batches import ColdBatches
 from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.leader import LeaderRole
@@ -110,3 +111,9 @@ def cold_read_blocks(replace: Replace) -> None:
 @mutation("a cold read in an execution blocks the event loop")
 def cold_execution_blocks(replace: Replace) -> None:
     replace(Suspender, "wait_for", property(lambda _self: None))
+
+
+@mutation("all batches share one provisional OK, so a failed one replaces the replies of an applied one")
+def provisional_ok_shared(replace: Replace) -> None:
+    ok = batcher._new_ok()
+    replace(batcher, "_new_ok", lambda: ok)
