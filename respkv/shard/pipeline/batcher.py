@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from itertools import repeat
 from typing import Any, NamedTuple
 
+from respkv.keyspace.system import bucket_of
 from respkv.reply import RespError
 from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.protocol.large_values import split_columns
@@ -196,9 +197,7 @@ def _new_ok() -> bytes:
 class Batcher:
     """Collects the writes of this node's clients to one shard, in order.
 
-    Plain SETs are stored in the parallel lists `slots` (hash slots), `keys` and `values`: call `join`, then `put` or
-    extend the lists and `plain_sets` directly. Their provisional reply is the object `ok`. All other commands go
-    through `write`.
+    Plain SETs go through `set_all`, and all other commands through `write`.
 
     `on_first_write` is called when a new batch is opened. `owner` is an opaque value that is added to
     `Caller.handles`, so that the server can tell which shards hold writes of a caller. While `is_cold` is set,
@@ -217,10 +216,9 @@ class Batcher:
         self.owner = owner
         self._on_first_write = on_first_write
         self.ok = _new_ok()
-        self.slots: list[int] = []
-        self.keys: list[bytes] = []
-        self.values: list[bytes] = []
-        self.plain_sets: list[PlainSets] = []
+        self._keys: list[bytes] = []  # of the plain SETs that are not encoded yet
+        self._values: list[bytes] = []
+        self._plain_sets: list[PlainSets] = []
         self.caller: Caller | None = None  # the caller that joined last
         self.is_cold = False  # this node leads, and its engine is cold
         self.timeout_s = 5.0
@@ -238,7 +236,7 @@ class Batcher:
     @property
     def batched(self) -> int:
         """The approximate number of writes in the open batch."""
-        return len(self.keys) + len(self._sinks)
+        return len(self._keys) + len(self._sinks)
 
     @property
     def has_commands(self) -> bool:
@@ -260,8 +258,8 @@ class Batcher:
         """Returns the extended deadline for a request whose response is delayed and will have `value_bytes` bytes."""
         return max(deadline, self.now() + self.timeout_s) + value_bytes / TRANSFER_BYTES_PER_S
 
-    def join(self, caller: Caller) -> None:
-        """Registers `caller` for the outcome of the open batch. Call it before adding plain SETs."""
+    def _join(self, caller: Caller) -> None:
+        """Registers `caller` for the outcome of the open batch."""
         if self.is_cold:
             self._close()
         if not self.callers:
@@ -273,12 +271,15 @@ class Batcher:
         self.callers.append(caller)
         self.size += caller.size
 
-    def put(self, slot: int, key: bytes, value: bytes) -> None:
-        """Adds a plain SET for the caller that was last passed to `join`. `slot` is the key's hash slot."""
-        self.plain_sets.append((self.callers[-1], [0], [[b"SET", key, value]]))
-        self.slots.append(slot)
-        self.keys.append(key)
-        self.values.append(value)
+    def set_all(self, caller: Caller, tokens: Sequence[int], commands: list[list[bytes]]) -> bytes:
+        """Adds plain SETs, each with the corresponding token. Returns their provisional reply."""
+        if self.caller is not caller:
+            self._join(caller)
+        _, keys, values = zip(*commands, strict=True)
+        self._keys += keys
+        self._values += values
+        self._plain_sets.append((caller, tokens, commands))
+        return self.ok
 
     def write(self, caller: Caller, token: int, args: list[bytes]) -> None:
         """Adds a command whose reply goes to `caller.put(token, ...)`. `args[0]` must be upper case."""
@@ -287,8 +288,8 @@ class Batcher:
     def write_all(self, caller: Caller, tokens: Iterable[int], commands: list[list[bytes]]) -> None:
         """Adds several commands as `write` does, each with the corresponding token."""
         if self.caller is not caller:
-            self.join(caller)
-        if self.keys:
+            self._join(caller)
+        if self._keys:
             self._close_puts()
         if self._ops is None:
             self._ops = []
@@ -298,8 +299,9 @@ class Batcher:
 
     def _close_puts(self) -> None:
         """Encodes the collected plain SETs as runs."""
-        slots, keys, values = self.slots, self.keys, self.values
-        self.slots, self.keys, self.values = [], [], []
+        keys, values = self._keys, self._values
+        slots = list(map(bucket_of, keys))
+        self._keys, self._values = [], []
         self._ops = None
         large_bytes = self.tunables.large_value_bytes
         if max(map(len, values)) < large_bytes:
@@ -312,14 +314,14 @@ class Batcher:
 
     def seal(self) -> ClientBatch:
         """Closes the open batch and returns it. The next write opens a new one."""
-        if self.keys:
+        if self._keys:
             self._close_puts()
         batch = self.batch(self.runs, self._sinks, self.callers, self._body, self.size, self._since)
         self.runs, self._sinks, self.callers, self._ops, self._body = [], [], [], None, []
         self.size, self.caller = 0, None
         self.ok = _new_ok()  # a caller's later plain SETs may have another outcome
-        if self.plain_sets:
-            batch.plain_sets, self.plain_sets = self.plain_sets, []
+        if self._plain_sets:
+            batch.plain_sets, self._plain_sets = self._plain_sets, []
         return batch
 
     def batch(

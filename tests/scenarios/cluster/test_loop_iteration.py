@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.keyspace.system import bucket_of
 from respkv.node.journal_sync import INLINE_SYNC_BYTES_MAX
 from respkv.raft.messages import ACK
 from respkv.shard.pipeline import applier
@@ -203,10 +204,10 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(sim: Sim)
         applied=(handle.applier, "apply"),
         answered=(caller, "done"),
     )
-    sim.act("a", lambda: (handle.batcher.join(caller), handle.batcher.put(0, b"key", b"value")))
+    sim.act("a", lambda: handle.batcher.set_all(caller, [0], [[b"SET", b"key", b"value"]]))
     run_iteration(sim)
     assert events == ["sent", "synced", "answered", "sent", "applied", "sent"]
-    assert sim.act("a", lambda: handle.get_plain(0, b"key")) == b"value"
+    assert sim.act("a", lambda: handle.get_plain(bucket_of(b"key"), b"key")) == b"value"
     assert handle.group.lease_until > sim["a"].clock()  # the lease is valid after the apply
 
 

@@ -92,9 +92,7 @@ def test_a_reply_can_be_awaited_and_may_arrive_after_cancellation():
 def test_the_plain_sets_of_one_pipeline_get_the_outcomes_of_their_own_batches(failing):
     batcher, pipeline, batches = new_batcher(), PipelineBatch(Mock(), 0, [], []), []
     for key in (b"a", b"b"):
-        batcher.join(pipeline)
-        batcher.put(0, key, b"v")
-        pipeline.replies.append(batcher.ok)
+        pipeline.replies.append(batcher.set_all(pipeline, [len(batches)], [[b"SET", key, b"v"]]))
         batches.append(batcher.seal())
     batches[1 - failing].applied([])
     batches[failing].fail(errors.cluster_down())

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from respkv.keyspace.system import are_valid, bucket_of
 from respkv.reply import OK, RespError
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch, replace_command
 from respkv.shard.pipeline.callers import Caller, Sink, finish
@@ -95,7 +96,7 @@ def test_runs_round_trip(runs: list[Any]) -> None:
 
 
 BATCH_ITEMS = st.one_of(
-    st.tuples(st.just("put"), st.tuples(st.integers(0, 16383), st.binary(max_size=9), st.binary(max_size=9))),
+    st.tuples(st.just("set"), st.binary(max_size=9).filter(lambda key: are_valid([key]))),
     st.tuples(st.just("write"), st.lists(st.binary(max_size=9), min_size=1, max_size=3)),
     st.tuples(st.just("seal"), st.none()),
 )
@@ -108,10 +109,9 @@ def test_the_batcher_keeps_the_order_of_writes(steps: list[tuple[str, Any]]) -> 
     for what, content in steps:
         if what == "seal":
             batches.append(batcher.seal())
-        elif what == "put":
-            batcher.join(part)
-            batcher.put(*content)
-            expected.append(content[:2])
+        elif what == "set":
+            batcher.set_all(part, [0], [[b"SET", content, b"v"]])
+            expected.append((bucket_of(content), content))
         else:
             batcher.write(part, 0, content)
             expected.append(content)

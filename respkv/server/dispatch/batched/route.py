@@ -520,13 +520,6 @@ class BatchedRoute:
         if not is_plain:
             handle.write_all(batch, indexes, commands)
             return
-        batcher = handle.batcher
-        if batcher.caller is not batch:
-            batcher.join(batch)
-        _, keys, values = zip(*commands, strict=True)
-        batcher.slots += map(bucket_of, keys)
-        batcher.keys += keys
-        batcher.values += values
-        batcher.plain_sets.append((batch, indexes, commands))
+        ok = handle.batcher.set_all(batch, indexes, commands)
         for index in indexes:
-            batch.replies[index] = batcher.ok
+            batch.replies[index] = ok

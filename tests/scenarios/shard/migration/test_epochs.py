@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 
 from respkv import errors
-from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import SystemRecord
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.messages import APPEND
@@ -91,8 +90,7 @@ class SetCaller(Caller):
 def submit_plain_set(sim, name, shard, key, value=b"v"):
     """Works like `submit`."""
     replies, batcher = [], sim.handle(name, shard).batcher
-    sim.act(name, partial(batcher.join, SetCaller(replies)))
-    batcher.put(slot_of(key), key, value)
+    sim.act(name, partial(batcher.set_all, SetCaller(replies), [0], [[b"SET", key, value]]))
     return replies
 
 
