@@ -87,6 +87,7 @@ class Environment:
         make_replica: creates this node's replica of one shard; takes the arguments of `Replica`.
         on_client_fault: handles an unexpected exception in a client's commands.
         on_start_step: receives a description of each long step of creating the core.
+        has_tls_reload_failed: returns whether the current certificate files were rejected.
         fatal: stops the node immediately.
         stop: requests a graceful shutdown.
         restart: requests a graceful shutdown and a new start, to adopt a shard count or map learned from a peer.
@@ -103,6 +104,7 @@ class Environment:
     make_replica: Callable[..., Replica] = Replica
     on_client_fault: Callable[[Connection, Exception], None] = drop_connection
     on_start_step: Callable[[str], None] = lambda _step: None
+    has_tls_reload_failed: Callable[[], bool] = lambda: False
     fatal: Callable[[BaseException], None]
     stop: Callable[[], None]
     restart: Callable[[], None]
@@ -359,6 +361,7 @@ class NodeCore:
             unix_ms=self.time_of_day.now_ms,
             cluster_id=lambda: self.vetting.manifest.cluster,
             new_id=manifest.new_id,
+            has_tls_reload_failed=environment.has_tls_reload_failed,
             on_client_fault=environment.on_client_fault,
         )
         return Server(self.live, parts)

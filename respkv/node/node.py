@@ -148,7 +148,6 @@ class Node:
         self._connection_limit = ConnectionLimit(self.live, core.replicas.values(), lambda: len(core.topology.nodes))
         self._listeners = ClientListeners(self._loop, self.live, server.connect, server.clients.capacity.pending)
         self._use_tls(self._certificates.contexts)
-        server.process.has_tls_reload_failed = self._certificates.has_failed
         self._keep_running(self._sync_periodically())
         if endpoint is not None:
             endpoint.attach(server.metric_sources, self._fsync_seconds, self._pending_max)
@@ -219,6 +218,7 @@ class Node:
             make_syncer=lambda done: Syncer(self._loop, done, self._disk.sync, self._record_fsync, clock=self._clock),
             make_peers=self._make_peers,
             on_start_step=self._progress.begin,
+            has_tls_reload_failed=self._certificates.has_failed,
             fatal=self.fatal,
             stop=self.stop,
             restart=self._restart,

@@ -132,6 +132,7 @@ class NodeParts:
     unix_ms: Callable[[], int]
     cluster_id: Callable[[], str]
     new_id: Callable[[], str]
+    has_tls_reload_failed: Callable[[], bool]
     on_client_fault: Callable[[Connection, Exception], None]
 
 
@@ -216,7 +217,7 @@ class ServerComponents:
         self.clock, self.budget = node.clock, node.budget
         self._parts = node
         self.replicas = LocalReplicas()
-        self.process = ProcessInfo(self.clock)
+        self.process = ProcessInfo(self.clock, node.has_tls_reload_failed)
         self.debug_flags = DebugFlags()
         self.stats = Stats(self.clock)
         self.migration_stats = MigrationStats()

@@ -14,12 +14,12 @@ from respkv.system.clock import Clock
 class ProcessInfo:
     """The run ID, start time, initial memory usage and TLS certificates of this process, for INFO and MEMORY STATS."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, has_tls_reload_failed: Callable[[], bool]) -> None:
         self.run_id = secrets.token_hex(20)
         self.started_at = clock.unix_s()
         self.startup_bytes = process_memory().used
         self.certificates: dict[str, Validity] = {}  # by role
-        self.has_tls_reload_failed: Callable[[], bool] = lambda: False
+        self.has_tls_reload_failed = has_tls_reload_failed
 
 
 @dataclass(frozen=True, slots=True)
