@@ -233,6 +233,24 @@ def test_a_client_that_does_not_read_its_replies_does_not_block_the_handover() -
         assert all(client.reply() == value for _ in range(count))
 
 
+def test_the_waiting_reads_of_a_slow_client_are_forwarded_as_soon_as_the_gate_closes() -> None:
+    with Sim(nodes=2, replicas=1) as sim:
+        handovers, client, reads = Handovers(sim), sim.connect("b"), sim.handle("b").reads
+        [key] = handovers.keys(1, moving=False)
+        client(["SET", key, bytes(2 << 20)])
+        client.socket.stop_reading()
+        client.send(*[f"GET {key}"] * 4)
+        sim.run(0.5)
+        request = sim.hold(CLOSE_GATE, targets="b")
+        handovers.release()
+        sim.run_until("gate_closed")
+        sim.run(0.02)  # past b's tick, which would forward them too
+        assert reads.waiting
+        request.release()
+        sim.run(0.005)
+        assert not reads.waiting
+
+
 def test_a_node_that_misses_the_gate_reroutes_its_blocked_clients() -> None:
     with Sim(nodes=2, replicas=1) as sim:
         sim["a"].server.migrations._coordinator._nodes = lambda: {"a"}

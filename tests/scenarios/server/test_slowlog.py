@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.server.dispatch.batched.route import BatchedRoute
 from tests.sim.cluster import Sim
 from tests.support.wire import Wire
 
@@ -58,6 +59,20 @@ def test_a_fast_read_only_transaction_is_not_logged(wire: Wire) -> None:
     for line in ("MULTI", "GET k", "EXEC"):
         wire(line)
     assert wire("SLOWLOG LEN") == 0
+
+
+@pytest.mark.parametrize("forwarded", ["GET", "STRLEN"])
+def test_the_time_to_forward_a_read_does_not_count_for_the_next_client(forwarded, monkeypatch) -> None:
+    def forward_slowly(*args, original=BatchedRoute._forward):
+        sim["a"].spend(0.02)
+        return original(*args)
+
+    with Sim(shards=2) as sim:
+        (local,), (remote,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        monkeypatch.setattr(BatchedRoute, "_forward", forward_slowly)
+        wires = [sim.send("a", line) for line in (f"STRLEN {local}", f"{forwarded} {remote}", f"STRLEN {local}")]
+        assert not any(wire.reply() for wire in wires)
+        assert sim.call("a", "SLOWLOG GET") == []
 
 
 def test_latency_histogram_counts_every_call(wire: Wire) -> None:
