@@ -24,7 +24,7 @@ from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
 TRANSFER_BYTES_PER_S = 8 << 20  # a batch's timeout grows by one second for this many bytes
-_NO_REPLY = b"no reply is this object"
+NO_OK = b"no reply is this object"  # the `ok` of a batch without plain SETs
 
 PlainSets = tuple[Caller, Sequence[int], list[list[bytes]]]
 """Consecutive plain SETs of one caller: their reply tokens, and the commands."""
@@ -49,9 +49,9 @@ class ClientBatch:
     runs: list[Any]
     sinks: list[Sink]  # the destinations of the replies, in command order; plain SETs have none
     callers: list[Caller]  # the callers that wait for the batch as a whole; may contain duplicates
-    ok: bytes  # the provisional reply of its plain SETs
     deadline: float  # the time at which it fails if it has no outcome
     size: int  # in bytes
+    ok: bytes = NO_OK  # the provisional reply of its plain SETs; no other batch may have this object
     # The parts of its large values (`respkv.shard.protocol.large_values`).
     body: list[bytes] = field(default_factory=list)
     replies: list[Any] = field(default_factory=list)  # set when the leader has executed the commands
@@ -133,7 +133,7 @@ class ClientBatch:
             return None
         owners = {caller for _, (caller, _) in moved}
         runs, sinks = [Ops([args for args, _ in moved])], [sink for _, sink in moved]
-        batch = ClientBatch(runs, sinks, [each for each in self.callers if each in owners], self.ok, self.deadline, 0)
+        batch = ClientBatch(runs, sinks, [each for each in self.callers if each in owners], self.deadline, 0)
         batch.slot_epoch, batch.sequence = self.slot_epoch, self.sequence
         self.callers = [each for each in self.callers if each not in owners]
         self.sinks = [sink for args, sink in zip(commands, self.sinks, strict=True) if args[0] not in names]
@@ -170,10 +170,8 @@ class ClientBatch:
     def fail(self, error: RespError) -> None:
         for caller, token in self.sinks:
             caller.fail_command(token, error)
-        # A caller's plain SETs may be in another batch than its reads, and can still be applied.
-        ok = _NO_REPLY if all(type(run) is Ops for run in self.runs) else self.ok
         for caller in self.callers:
-            caller.fail(ok, error)
+            caller.fail(self.ok, error)
             finish(caller)
 
 
@@ -215,7 +213,7 @@ class Batcher:
         self._close = close
         self.owner = owner
         self._on_first_write = on_first_write
-        self.ok = _new_ok()
+        self._ok = _new_ok()
         self._keys: list[bytes] = []  # of the plain SETs that are not encoded yet
         self._values: list[bytes] = []
         self._plain_sets: list[PlainSets] = []
@@ -279,7 +277,7 @@ class Batcher:
         self._keys += keys
         self._values += values
         self._plain_sets.append((caller, tokens, commands))
-        return self.ok
+        return self._ok
 
     def write(self, caller: Caller, token: int, args: list[bytes]) -> None:
         """Adds a command whose reply goes to `caller.put(token, ...)`. `args[0]` must be upper case."""
@@ -319,9 +317,9 @@ class Batcher:
         batch = self.batch(self.runs, self._sinks, self.callers, self._body, self.size, self._since)
         self.runs, self._sinks, self.callers, self._ops, self._body = [], [], [], None, []
         self.size, self.caller = 0, None
-        self.ok = _new_ok()  # a caller's later plain SETs may have another outcome
         if self._plain_sets:
             batch.plain_sets, self._plain_sets = self._plain_sets, []
+            batch.ok, self._ok = self._ok, _new_ok()
         return batch
 
     def batch(
@@ -331,6 +329,6 @@ class Batcher:
 
         `sinks` has the caller and token of each command other than a plain SET. `body` holds the large values.
         """
-        batch = ClientBatch(runs, sinks, callers, self.ok, since + self.timeout_s + size / TRANSFER_BYTES_PER_S, size)
+        batch = ClientBatch(runs, sinks, callers, since + self.timeout_s + size / TRANSFER_BYTES_PER_S, size)
         batch.body, batch.slot_epoch = body, self.slot_epoch
         return batch

@@ -432,7 +432,7 @@ class Reads:
         return [self._batch_of(part) for group in groups for part in _by_epoch(group)]
 
     def _batch_of(self, reads: list[Read]) -> ClientBatch:
-        batch = ClientBatch([], [], [], self._batcher.ok, min(read.deadline for read in reads), 0)
+        batch = ClientBatch([], [], [], min(read.deadline for read in reads), 0)
         batch.slot_epoch = reads[0].slot_epoch
         _prepend(batch, reads)
         for caller in batch.callers:  # later reads of the same connection wait for the batch, too

@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
 
-from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.batcher import NO_OK, ClientBatch
 from respkv.shard.pipeline.callers import Caller, finish
 from respkv.shard.protocol.runs import Ops, Puts
 
@@ -78,7 +78,7 @@ def join(batches: Sequence[ClientBatch]) -> ClientBatch:
 def _part_of(batch: ClientBatch, items: Sequence[Item]) -> ClientBatch:
     size = min(batch.size, sum(sum(map(len, item.args)) for item in items))
     batch.size -= size
-    part = replace(batch, callers=[], size=size, turn_s=0.0, screened_with=-1, is_retried=False)
+    part = replace(batch, callers=[], size=size, ok=NO_OK, turn_s=0.0, screened_with=-1, is_retried=False)
     _fill(part, [Item(*caller.separate(token), args) for caller, token, args in items])
     return part
 

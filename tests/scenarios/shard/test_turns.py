@@ -11,8 +11,10 @@ import pytest
 
 from respkv import errors
 from respkv.cluster.map import NEWEST_VERSION
+from respkv.commands.core.table import Growth
 from respkv.peers.messages import Greeting
 from respkv.shard.protocol.messages import FORWARDED, READ_DONE, SHAPES
+from respkv.shard.state.restriction import Restriction
 from tests.sim.checks.leftovers import leftovers
 from tests.sim.cluster import Sim
 from tests.sim.costs import charge
@@ -138,6 +140,17 @@ def test_a_later_command_follows_the_rest_of_a_batch_that_the_leader_has_cut():
         sim.run(0.01)
         wire.send("RPUSH list " + "x" * 2000)  # large enough to be forwarded while the first batch is in flight
         assert wire.outcomes()[-1] == 11
+
+
+@finds("rest_shares_provisional_ok")
+def test_an_applied_set_keeps_its_reply_when_a_full_leader_refuses_the_rest_of_its_batch():
+    with cluster("b", cost_s=0.05) as sim:
+        response = sim.hold(FORWARDED)
+        wire = sim.send("b", "SET key first", "PING", SLOW_WRITE, SLOW_WRITE, "APPEND key second", "DEL other")
+        sim.run_until(lambda: response.messages)
+        sim.handle("a").refuse("files", Restriction(errors.misconf("files"), Growth.ADDS))
+        response.release()
+        assert (wire.outcomes(), sim.call("a", "GET key")) == ([b"OK", b"PONG", 0, 0, "MISCONF", 0], b"first")
 
 
 @through_any_node

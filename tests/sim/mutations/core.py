@@ -481,7 +481,7 @@ def requests_divided(replace: Replace) -> None:
         if batch.origin is None or batch.origin.request == 0 or len(batch.runs) != 1 or len(batch.sinks) < 2:
             return original(self, size_max)
         (run,), (part, _) = batch.runs, batch.sinks[0]
-        first = ClientBatch([Ops(run.commands[:1])], batch.sinks[:1], [part], batch.ok, batch.deadline, 0)
+        first = ClientBatch([Ops(run.commands[:1])], batch.sinks[:1], [part], batch.deadline, 0)
         first.origin, first.sequence = batch.origin._replace(request=0, searches_logs=False), batch.sequence
         part.pending += 1
         batch.runs, batch.sinks = [Ops(run.commands[1:])], batch.sinks[1:]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from respkv.server.clients.backlog import NodeBacklog
+from respkv.shard.pipeline import splitting
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.turns import Turns
@@ -42,3 +43,12 @@ def dropped_command_applied(replace: Replace) -> None:
 @mutation("a connection continues with its backlog after its held commands were dropped")
 def backlog_runs_after_drop(replace: Replace) -> None:
     replace(NodeBacklog, "drop_later_commands", lambda _self, _client: None)
+
+
+@mutation("the rest of a cut batch shares the provisional OK of the applied part")
+def rest_shares_provisional_ok(replace: Replace) -> None:
+    @wrap(replace, splitting, "cut")
+    def cut(original: Any, batch: ClientBatch, count: int) -> ClientBatch:
+        rest = original(batch, count)
+        rest.ok = batch.ok
+        return rest

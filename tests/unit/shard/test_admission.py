@@ -79,7 +79,7 @@ class Client(Caller):
 
 def batch_of(client: Client, runs: list[Any]) -> ClientBatch:
     commands = [args for run in runs if isinstance(run, Ops) for args in run.commands]
-    return ClientBatch(runs, [(client, token) for token in range(len(commands))], [client], b"+OK", 0.0, 0)
+    return ClientBatch(runs, [(client, token) for token in range(len(commands))], [client], 0.0, 0)
 
 
 def test_a_refused_batch_sheds_its_fastest_growing_commands_until_none_would_remain() -> None:

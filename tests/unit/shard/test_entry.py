@@ -146,7 +146,7 @@ def waiting(*waiters: Waiter) -> ClientBatch:
     for waiter in waiters:
         waiter.pending += 1
     sinks = [(waiter, token) for token, waiter in enumerate(waiters)]
-    return ClientBatch([], sinks, list(waiters), b"+OK", 0.0, 0)
+    return ClientBatch([], sinks, list(waiters), 0.0, 0, ok=b"+OK")
 
 
 def test_an_applied_batch_delivers_each_reply_and_then_calls_done_once() -> None:
@@ -193,7 +193,7 @@ def test_replace_command_changes_exactly_one_command(position: int) -> None:
         runs = [Ops(commands[:1]), puts((1, b"k", b"v")), Ops(commands[1:])]
         waiter.pending = 1
         sinks: list[Sink] = [(waiter, 2 * first), (waiter, 2 * first + 1)]
-        batches.append(ClientBatch(runs, sinks, [waiter], b"+OK", 0.0, 0))
+        batches.append(ClientBatch(runs, sinks, [waiter], 0.0, 0))
     replace_command(batches, position, [b"other"])
     for batch in batches:
         left = [args[0] for run in batch.runs if isinstance(run, Ops) for args in run.commands]

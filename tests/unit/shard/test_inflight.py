@@ -40,7 +40,7 @@ class Node:
 
     def queue(self, *, tracks=False):
         client = Client(tracks=tracks)
-        self.inflight.add(ClientBatch([Ops([[b"INCR", b"a"]])], [(client, 7)], [client], b"", DEADLINE, 5))
+        self.inflight.add(ClientBatch([Ops([[b"INCR", b"a"]])], [(client, 7)], [client], DEADLINE, 5))
         return client
 
     def forward(self, request=1, *, term=TERM, sent_after=-1, tracks=False):

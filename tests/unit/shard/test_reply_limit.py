@@ -186,7 +186,7 @@ class Sender(Caller):
 
 def batch_of(client: str, commands: Ops) -> ClientBatch:
     sender = Sender(client)
-    return ClientBatch([commands], [(sender, token) for token in range(len(commands.commands))], [sender], b"", 0, 0)
+    return ClientBatch([commands], [(sender, token) for token in range(len(commands.commands))], [sender], 0, 0)
 
 
 def test_each_client_has_its_own_budget_in_a_run(tmp_path: Path) -> None:

@@ -141,7 +141,7 @@ def test_outdated_reads_stay_out_of_a_later_batch_of_their_client(sim):
 
 def test_the_rest_of_a_batch_that_is_cut_keeps_its_epoch():
     client = Caller()
-    batch = ClientBatch([Ops([[b"GET", b"a"]] * 2)], [(client, 0), (client, 1)], [client], b"", 0, 0, slot_epoch=10)
+    batch = ClientBatch([Ops([[b"GET", b"a"]] * 2)], [(client, 0), (client, 1)], [client], 0, 0, slot_epoch=10)
     assert cut(batch, 1).slot_epoch == 10
 
 
