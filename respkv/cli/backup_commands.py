@@ -225,7 +225,7 @@ def restore(
             suggestions.use_server(url, asdict(tls))
         command = suggestions.suggest("import", Path(destination))
         print_error(f"DEST is a file, not the archive of a continuous backup; load an RDB file with {command}")
-        return 2 if (to is None) == (url is None) else 1  # 2 only for the usage error below
+        return 2 if (to is None) == (url is None) else 1  # the exit statuses of 0.6.0
     if (to is None) == (url is None):
         return refuse("give either --to FILE or --url URL")
     if keep_existing and replace:

@@ -4,6 +4,8 @@ A shard executes a connection's commands in order, so most need not wait. `Order
 `Kind` of next command, what must not be in flight. The general route pauses the connection while a command must wait,
 and the batched route leaves such a command to the general route. docs/internals/message-order.md has the reasons.
 
+The batched route also declines what it cannot order within one submission: a pipeline that spans shards and
+`is_ordered`, and a transaction whose message precedes a command that `may_push` or goes to its own client.
 `respkv.server.events.invalidation_order` ends the bursts of tracking clients and subscribers before either route.
 """
 
@@ -39,7 +41,7 @@ class Kind(IntEnum):
     SUBSCRIPTION = auto()
     SERVER_QUERY = auto()  # such as PUBSUB and SYNC: it uses no shard, but concerns messages or scripts, or may block
     SCRIPT = auto()
-    TENTATIVE_SCRIPT = auto()  # planned for one of several shards
+    TENTATIVE_SCRIPT = auto()  # tried on one shard, and repeated across shards if it needs another
     PUBLISHING_SCRIPT = auto()  # in the cluster view, and while some node has subscribers
     EXEC = auto()
     MESSAGING_EXEC = auto()  # its transaction has a WAIT, a message or a change of subscriptions
@@ -64,25 +66,25 @@ class Order:
         self._may_publish = may_publish
         self._waits_for: dict[Kind, tuple[InFlight, ...]] = {
             Kind.LOCAL: (),
-            Kind.DATA: (self._ordered_commands,),
-            Kind.CROSS_SHARD: (_unsent_replies,),
-            Kind.WAIT: (_writes,),
+            Kind.DATA: (self._has_ordered_commands,),
+            Kind.CROSS_SHARD: (_has_unsent_replies,),
+            Kind.WAIT: (_has_writes,),
             Kind.MESSAGE: (),  # it is deferred instead, because a pause would cost one commit per message
             Kind.SUBSCRIBER_MESSAGE: (must_defer_message,),  # its own message precedes the reply
-            Kind.SUBSCRIPTION: (_messages, _writes),
-            Kind.SERVER_QUERY: (_messages,),
-            Kind.SCRIPT: (_messages, self._ordered_commands),
-            Kind.TENTATIVE_SCRIPT: (_messages, _other_shards, _slower_commands, _reads_of_batch),
-            Kind.PUBLISHING_SCRIPT: (_messages, _other_shards),
-            Kind.EXEC: (_messages, self._ordered_commands),
-            Kind.MESSAGING_EXEC: (_messages, _all_commands),
-            Kind.BLOCKING_READ: (_messages, self._ordered_commands),
-            Kind.BLOCKING_POP: (_messages, _all_commands),
-            Kind.PLANNED_BLOCKING: (_messages, _other_shards, _slower_commands),
+            Kind.SUBSCRIPTION: (_has_messages, _has_writes),
+            Kind.SERVER_QUERY: (_has_messages,),
+            Kind.SCRIPT: (_has_messages, self._has_ordered_commands),
+            Kind.TENTATIVE_SCRIPT: (_has_messages, _uses_other_shards, _has_slower_commands, _has_batch_reads),
+            Kind.PUBLISHING_SCRIPT: (_has_messages, _uses_other_shards),
+            Kind.EXEC: (_has_messages, self._has_ordered_commands),
+            Kind.MESSAGING_EXEC: (_has_messages, _has_commands),
+            Kind.BLOCKING_READ: (_has_messages, self._has_ordered_commands),
+            Kind.BLOCKING_POP: (_has_messages, _has_commands),
+            Kind.PLANNED_BLOCKING: (_has_messages, _uses_other_shards, _has_slower_commands),
         }
 
     def must_wait(self, kind: Kind, batch: PipelineBatch, handle: ShardHandle | None) -> bool:
-        """Returns whether the next command of `batch` must wait. That of a client with nothing in flight never does."""
+        """Returns whether the next command of `batch` must wait. Always False for an idle client."""
         for is_in_flight in self._waits_for[kind]:  # noqa: SIM110 - `any` costs three times as much
             if is_in_flight(batch, handle):
                 return True
@@ -107,13 +109,13 @@ class Order:
         """Returns whether the client's commands must keep their order across shards."""
         return self.ordered_pipelines and self._router.only_handle is None and not session.cluster_view
 
-    def _ordered_commands(self, batch: PipelineBatch, handle: ShardHandle | None) -> bool:
+    def _has_ordered_commands(self, batch: PipelineBatch, handle: ShardHandle | None) -> bool:
         """With `ordered-pipelines`: commands on other shards, and messages that a write's effects could overtake."""
         if not self.ordered_pipelines:
             return False
-        if _messages(batch, handle) and self._reports_writes():
+        if _has_messages(batch, handle) and self._reports_writes():
             return True
-        return self.is_ordered(batch.connection.session) and _other_shards(batch, handle)
+        return self.is_ordered(batch.connection.session) and _uses_other_shards(batch, handle)
 
 
 def may_push(spec: Spec, *, reports_writes: bool) -> bool:
@@ -151,25 +153,25 @@ def _declared_kind(spec: Spec) -> Kind:
 # -- what is in flight
 
 
-def _unsent_replies(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+def _has_unsent_replies(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
     return bool(batch.pending or batch.connection.reply_queue)
 
 
-def _all_commands(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+def _has_commands(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
     return any(entry.pending for entry in (batch, *batch.connection.reply_queue))
 
 
-def _messages(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+def _has_messages(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
     return batch.connection.publishing > 0
 
 
-def _writes(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+def _has_writes(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
     """Writes to any shard, and deferred messages."""
     entries = (batch, *batch.connection.reply_queue)
     return bool(batch.connection.deferred_messages) or any(entry.pending and entry.handles for entry in entries)
 
 
-def _other_shards(batch: PipelineBatch, handle: ShardHandle | None) -> bool:
+def _uses_other_shards(batch: PipelineBatch, handle: ShardHandle | None) -> bool:
     """Commands that are not in the log order of the next command's shard."""
     for entry in (batch, *batch.connection.reply_queue):
         if entry.pending and (handle is None or not 0 < entry.handles.count(handle) == len(entry.handles)):
@@ -177,7 +179,7 @@ def _other_shards(batch: PipelineBatch, handle: ShardHandle | None) -> bool:
     return False
 
 
-def _slower_commands(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+def _has_slower_commands(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
     """Commands of earlier batches that may complete after a later write to the same shard.
 
     Reads may wait for the disk, and the reply to a script for its messages (`respkv.server.events.follow_ups`).
@@ -192,8 +194,8 @@ def _slower_commands(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
     return False
 
 
-def _reads_of_batch(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
-    """Reads in the current batch, which must not see the repetition of a later script."""
+def _has_batch_reads(batch: PipelineBatch, _handle: ShardHandle | None) -> bool:
+    """Reads in the current batch, which could see the writes of a later script that is repeated across shards."""
     return batch.pending != len(batch.handles)
 
 

@@ -51,7 +51,7 @@ class BlockedClient:
         number: identifies it among this node's blocked clients, in log entries and in messages between nodes.
         answer: gets its reply, once. It is None if the client has disconnected or has received an error.
         on_queued: gets the log index after which its first registration found no data.
-        known: see `respkv.shard.protocol.blocking`.
+        known: the last log index up to which it is known to be unserved, or `NEW` or `REROUTED` until it is queued.
         timeout_reply: what it gets if its withdrawal shows that it was not served.
         logged_reply: its reply in the state SERVED.
         deadline: when its log search or the state SERVED ends.

@@ -7,9 +7,9 @@
 | MULTI                       | if the burst holds its EXEC, and all keys are on one shard: one operation       |
 | a blocking command          | submitted right after the earlier writes, but their replies do not wait for it  |
 
-With several shards, a script is *tentative*, because it may use undeclared keys of any shard. If it does, its shard
-rolls it back, and the cross-shard route repeats it. The client's later commands wait meanwhile. A rollback executes the
-shard's whole batch again, so only scripts that are known to have stayed on their shard are planned.
+With several shards, a script is tentative (`respkv.shard.state.script_calls`), and the client's later commands wait
+for it. A rollback executes the shard's whole batch again, so only scripts that are known to have stayed on their shard
+are planned.
 
 The planner declines whatever it would have to refuse, and the general route then produces the error.
 """
