@@ -10,7 +10,7 @@ import itertools
 import logging
 import os
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -43,6 +43,7 @@ from respkv.storage.bitcask import maintenance as cask_maintenance_module
 from respkv.storage.bitcask.table import walk
 from respkv.storage.errors import Damaged
 from tests.sim import rocksdb_engine
+from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S, Cause
 from tests.support.damage import read_errors
 
 if TYPE_CHECKING:
@@ -185,6 +186,13 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
             world.event_log.counts["hidden key masked"] += 1
         return mask(self, keys)
 
+    def noting_flush(flush: Callable[..., None]) -> Callable[..., None]:
+        def noted(*args: Any) -> None:
+            world.last_flush_at = world.now
+            flush(*args)
+
+        return noted
+
     is_ready, mask = vars(Sender)["is_ready"].fget, WriteTxn.masking
     seams: list[tuple[Any, str, Any]] = [
         (journal_module, "ShardLog", SimLog),
@@ -196,6 +204,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         *_corruption_seams(world),
         (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),
         (WriteTxn, "masking", masking),
+        *((WriteTxn, name, noting_flush(getattr(WriteTxn, name))) for name in ("flush", "flush_all")),
         *((module, "locations", live_locations) for module in (live_module, cask_maintenance_module)),
         *(
             (module, "os", SimOs(world.rng))
@@ -242,16 +251,25 @@ def _read_order_seams(world: World) -> list[tuple[Any, str, Any]]:
 def _corruption_seams(world: World) -> list[tuple[Any, str, Any]]:
     """Returns the patch that notes when a command fails on corruption that no available replica could repair."""
 
+    def is_unavailable(name: str, leader: str) -> bool:
+        """Returns whether a fault explains why `leader` does not count on `name`. Its own corruption does not."""
+        recently = world.now - FAULT_MARGIN_S, world.now
+        causes = (name, ANY_CAUSE), (leader, ~Cause.DISK_FAULT)
+        return any(world.excuses.overlaps(cause & ~Cause.LEADER_CHANGE, *recently, node) for node, cause in causes)
+
     def lacks_intact_copy(handle: ShardHandle, key: bytes | None) -> bool:
         parameters, group = world.parameters, handle.group
-        successors = able_successors(group) if handle.leads else []
-        if parameters.corrupts:
-            return all(world.corruption.has_hit(name, handle.shard, key) for name in successors)
-        if successors or not handle.leads:
-            return False
+        if not handle.leads:
+            return parameters.corrupts and len(world.cluster_map.placement[handle.shard]) == 1
         # A follower cannot take over if it has halted, or if it needs a snapshot.
-        replicas = world.replicas_of(handle.shard)
+        replicas, successors = world.replicas_of(handle.shard), able_successors(group)
         lagging = {each.group.id for each in replicas if each.group.log.last_index < group.log.base_index}
+        for name in group.other_voters:
+            is_hit = parameters.corrupts and world.corruption.has_hit(name, handle.shard, key)
+            if not is_hit and (name in successors or not (name in lagging or is_unavailable(name, group.id))):
+                return False
+        if parameters.corrupts:
+            return True
         reached = {name for name in group.other_voters if group.is_connected(name) and group.is_responsive(name)}
         return parameters.fills_disks or parameters.degrades or (bool(reached) and reached <= lagging)
 

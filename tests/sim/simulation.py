@@ -116,8 +116,9 @@ def _run(world: World) -> None:
     world.clients = [Client(world, number) for number in range(parameters.clients)]
     if parameters.preloads:
         _preload(world)
-    if parameters.tasks:
+    if parameters.tasks or parameters.corrupts or parameters.faults.get("corruption"):
         FaultSampler(world).sample()
+    if parameters.tasks:
         world.order_workload = OrderWorkload(world)
     if parameters.burst_kinds:
         ReadBursts(world).send()

@@ -103,6 +103,7 @@ class World:
         )
         self.corruption = on_a_majority(self) if parameters.loses_copies else on_a_minority(self)
         self.excuses = Excuses()
+        self.last_flush_at = -1.0  # when a leader last executed FLUSHALL or FLUSHDB
         self.lacked_intact_copy_at = -1.0  # when a command last met corruption that no available replica could repair
         self.history = History()
         self.watched_execs: list[WatchedExec] = []

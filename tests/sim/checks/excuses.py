@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from enum import Flag, auto
 
-RECOVERY_S = 3.0  # a fault's effects may last this much longer, for example until an election has ended
+FAULT_MARGIN_S = 3.0  # a fault's effects may last this much longer, for example until an election has ended
 IN_FLIGHT_S = 0.3  # the time in which the nodes learn of a new link or leader
 SAMPLE_S = 0.02
 
@@ -33,8 +33,12 @@ class Cause(Flag):
 
 SILENCE = Cause.PAUSE | Cause.SILENT_CUT | Cause.SLOW_LINK | Cause.OVERLOAD
 """A node does not respond, although its links are open."""
-INTERRUPTION = SILENCE | Cause.CLOSED_LINK | Cause.LEADER_CHANGE | Cause.MAP_CHANGE
-"""A leader's notifications and invalidations may be late or lost."""
+NEW_SOURCE = Cause.LEADER_CHANGE | Cause.MAP_CHANGE
+"""A slot's notifications and invalidations now come from another leader."""
+LOSS = NEW_SOURCE | Cause.CLOSED_LINK | Cause.SILENT_CUT
+"""They may be lost."""
+INTERRUPTION = SILENCE | LOSS
+"""They may be late or lost."""
 ANY_CAUSE = ~Cause(0)
 
 
@@ -60,21 +64,22 @@ class Excuses:
             self.counts[excuse] += 1
         return applies
 
-    def grant_during(self, excuse: str, causes: Cause, start: float, end: float, node: str = "") -> bool:
-        """Grants `excuse` if one of `causes` overlaps the interval, on `node` or by default on any node."""
-        for cause in causes:
-            if any(first <= end and start <= last for first, last in self.periods(cause, node)):
-                return self.grant(f"{excuse} ({cause})")
-        return False
+    def grant_during(self, excuse: str, causes: Cause, start: float, end: float, *nodes: str) -> bool:
+        """Grants `excuse` if one of `causes` overlaps the interval. It is counted for the first that does."""
+        found = next((cause for cause in causes if self.overlaps(cause, start, end, *nodes)), None)
+        return found is not None and self.grant(f"{excuse} ({found})")
 
-    def periods(self, causes: Cause, node: str = "") -> list[list[float]]:
-        """Returns the start and end of each period, in order."""
-        found = (each for cause in causes for name, each in self._periods[cause].items() if node in ("", name))
+    def overlaps(self, causes: Cause, start: float, end: float, *nodes: str) -> bool:
+        return any(first <= end and start <= last for first, last in self.periods(causes, *nodes))
+
+    def periods(self, causes: Cause, *nodes: str) -> list[list[float]]:
+        """Returns the start and end of each period, in order, on `nodes` or by default on any node."""
+        found = (each for cause in causes for name, each in self._periods[cause].items() if not nodes or name in nodes)
         return sorted(period for each in found for period in each)
 
-    def recovered_at(self, start: float) -> float:
-        """Returns the first time after `start` at which the cluster has been free of faults for `RECOVERY_S`."""
-        for first, last in self.periods(ANY_CAUSE):
+    def recovered_at(self, start: float, causes: Cause = ANY_CAUSE, margin_s: float = FAULT_MARGIN_S) -> float:
+        """Returns the first time after `start` at which the cluster has been free of `causes` for `margin_s`."""
+        for first, last in self.periods(causes):
             if first <= start:
-                start = max(start, last + RECOVERY_S)
+                start = max(start, last + margin_s)
         return start

@@ -165,12 +165,12 @@ def _check_history(world: World, last_reads: list[Operation]) -> None:
     operations = world.history.operations
     for violation in watch_check.violations(world.watched_execs, operations):
         raise Broken(violation)
-    for violation in list_check.violations(operations, last_reads, world.excuses):
+    for violation in list_check.violations(operations, last_reads, world.excuses, last_flush_at=world.last_flush_at):
         raise Broken(violation)
     if parameters.cross_shard:
         if not parameters.orders_pipelines:
             _note_shards(world)
-        list_check.narrow_woken_pops(operations)
+        list_check.narrow_woken_pops(operations, world.excuses)
     verdict = check(operations, steps_max=CHECK_STEPS_MAX)
     if verdict.violations:
         raise Broken("\n\n".join(map(str, verdict.violations[:3])))

@@ -17,10 +17,15 @@ def violations(
     left: Sequence[Operation],
     excuses: Excuses,
     is_excused: Callable[[bytes], bool] = lambda _item: False,
+    last_flush_at: float = -FOREVER,
 ) -> Iterator[str]:
-    """Yields a report if items are missing or duplicated. `left` holds the final read of every list."""
+    """Yields a report if items are missing or duplicated. `left` holds the final read of every list.
+
+    `last_flush_at` is when a leader last executed a flush, which bounds those with an unknown outcome.
+    """
     found = Counter(item for read in left if read.args[0] == b"LRANGE" for item in read.reply)
     group_of: dict[bytes, bytes] = {}
+    pushed_at: dict[bytes, float] = {}
     present_at: dict[bytes, float] = {}  # an item was in a list at this time or later
     unknown_pops: Counter[bytes] = Counter()  # by group
     flushed_until = -FOREVER
@@ -35,11 +40,13 @@ def violations(
         elif name in (b"LRANGE", b"LMOVE", b"BLMOVE") and isinstance(reply, list | bytes):
             present_at |= dict.fromkeys(reply if isinstance(reply, list) else [reply], operation.invoked)
         for key, item in _pushed_by(operation):
-            group_of[item], present_at[item] = _tag(key), operation.invoked
+            group_of[item] = _tag(key)
+            pushed_at[item] = present_at[item] = operation.invoked
     if twice := [item for item, count in found.items() if count > 1]:
         yield f"list items are duplicated or were delivered twice: {twice}"
     for item in sorted(group_of.keys() - found.keys()):
-        if excuses.grant("missing element (flush)", present_at[item] <= flushed_until) or is_excused(item):
+        may_be_flushed = present_at[item] <= flushed_until and pushed_at[item] <= last_flush_at
+        if excuses.grant("missing element (flush)", may_be_flushed) or is_excused(item):
             continue
         unknown_pops[group_of[item]] -= 1
         if not excuses.grant("missing element (unanswered pop)", unknown_pops[group_of[item]] >= 0):
@@ -54,7 +61,7 @@ def _pushed_by(operation: Operation) -> list[tuple[bytes, bytes]]:
     return [(args[1], item) for args in commands if args[0] in (b"LPUSH", b"RPUSH") for item in args[2:]]
 
 
-def narrow_woken_pops(operations: Sequence[Operation]) -> None:
+def narrow_woken_pops(operations: Sequence[Operation], excuses: Excuses) -> None:
     """Reduces a blocking pop to the list that served it, if a transaction may have filled several of its lists at once.
 
     As in Redis, the list that was pushed to first then serves it, whereas the model takes its first non-empty list.
@@ -66,6 +73,7 @@ def narrow_woken_pops(operations: Sequence[Operation]) -> None:
                 each for each in transactions if each.invoked < pop.completed and pop.invoked < each.completed
             )
             if any(len(set(model.keys_of(each.args)) & set(model.keys_of(pop.args))) > 1 for each in concurrent):
+                excuses.grant("pop from a later list (transaction)", pop.reply[0] != pop.args[1])
                 pop.args = (pop.args[0], pop.reply[0], pop.args[-1])
 
 

@@ -7,6 +7,7 @@ the faults have ended. It has its own random numbers, and its commands are not p
 from __future__ import annotations
 
 import random
+from collections import deque
 from collections.abc import Generator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -55,6 +56,10 @@ def outcome_of(reply: Any) -> Outcome:
     raise Broken(f"an unexpected error: {reply}")
 
 
+def _is_push(message: Any) -> bool:
+    return isinstance(message, list) and message[:1] in ([b"message"], [b"invalidate"])
+
+
 def key_in(world: World, slot: int, name: str) -> bytes:
     """Returns a key in one of the `SLOTS_USED` slots, which are spread over the founding shards."""
     shards = world.parameters.shards
@@ -72,6 +77,7 @@ class ClientTask:
         self.rng = random.Random(f"{name} {world.seed}")
         self.has_ended = False
         self.connections = 0
+        self._sent_at: deque[float] = deque()  # of each unanswered command
         self._turn = 0
         self._awaits_output = False
         self._steps = self._run()
@@ -102,7 +108,7 @@ class ClientTask:
                 self.socket = Socket(node, partial(node.server.connect, self.cluster_view), on_output=self._on_output)
                 self._reader = hiredis.Reader()
                 self.connections += 1
-                self.connected_at = self.world.now
+                self._sent_at.clear()
                 with suppress(Disconnected):
                     yield from self.use_connection()
                 self.socket.close()
@@ -127,6 +133,7 @@ class ClientTask:
     # -- sending
 
     def send(self, *commands: Command) -> None:
+        self._sent_at += [self.world.now] * len(commands)
         self.socket.sendall(b"".join(map(encoded, commands)))
 
     def send_in_packets(self, commands: Sequence[Command]) -> Steps[None]:
@@ -149,8 +156,10 @@ class ClientTask:
             self._reader.feed(bytes(received))
             received.clear()
             if (message := self._reader.gets()) is not NOTHING:
-                if isinstance(message, Exception) and CORRUPT_VALUE in str(message):
-                    check_corruption_error(world, message, self.connected_at)
+                if not _is_push(message):
+                    sent_at = self._sent_at.popleft()
+                    if isinstance(message, Exception) and CORRUPT_VALUE in str(message):
+                        check_corruption_error(world, message, sent_at)
                 return message
             if self.socket.is_closed:
                 raise Disconnected
@@ -159,10 +168,11 @@ class ClientTask:
             self._awaits_output = True
             yield min(end - world.now, POLL_S)
 
-    def await_push(self, seconds: float) -> Steps[None]:
-        """Waits until a push message has been handled, for at most `seconds`."""
+    def await_push(self, seconds: float) -> Steps[bool]:
+        """Waits for at most `seconds` until a push message has been handled, and returns whether one has."""
         if (message := (yield from self.receive(seconds))) is not NOTHING:
             self.on_push(message)
+        return message is not NOTHING
 
     def reply(self) -> Steps[Any]:
         """Returns the next reply, and handles the push messages before it. Raises Disconnected if it takes too long."""
@@ -170,7 +180,7 @@ class ClientTask:
             message = yield from self.receive(self.world.timeout_ms / 1000 + TIMEOUT_MARGIN_S)
             if message is NOTHING:
                 raise Disconnected
-            if not (isinstance(message, list) and message[:1] in ([b"message"], [b"invalidate"])):
+            if not _is_push(message):
                 return message
             self.on_push(message)
 

@@ -221,7 +221,8 @@ class Client:
         if error and str(reply) == outdated_routing().text:
             self.world.event_log.counts["refused as outdated"] += 1
         if error and operation.args[0] in CLEARS and parameters.shards > 1 and not parameters.cross_shard:
-            return  # at cluster version 1 some shards may have been flushed, so the outcome is unknown
+            self.world.excuses.grant("partial flush (cluster version 1)")
+            return  # some shards may have been flushed, so the outcome is unknown
         if self._is_drop(reply):
             self.world.event_log.counts["refused as dropped"] += 1
             operation.complete(self.world.now, Failure("DROPPED"))

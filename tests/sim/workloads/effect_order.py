@@ -11,7 +11,16 @@ from dataclasses import dataclass, field
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
-from tests.sim.checks.excuses import ANY_CAUSE, IN_FLIGHT_S, INTERRUPTION, RECOVERY_S, Excuses
+from tests.sim.checks.excuses import (
+    ANY_CAUSE,
+    FAULT_MARGIN_S,
+    IN_FLIGHT_S,
+    INTERRUPTION,
+    LOSS,
+    NEW_SOURCE,
+    Cause,
+    Excuses,
+)
 from tests.sim.checks.linearizable import FOREVER, Outcome
 from tests.sim.checks.model import NEXT
 from tests.sim.workloads.client_tasks import SLOTS_USED, ClientTask, Command, Steps, key_in, outcome_of, words
@@ -23,6 +32,7 @@ if TYPE_CHECKING:
 CHANNEL = b"effects"
 SCRIPT = RUN_ALL.replace(b"pcall", b"call")
 POLL_S = 0.02
+DELIVERY_S = 1.0  # without a fault, every push arrives within this time after the reply
 
 
 @dataclass(eq=False)
@@ -40,6 +50,11 @@ class Action:
         return self.slot is None
 
     @property
+    def delays(self) -> tuple[Cause, float]:
+        """What can delay its push, and for how long after its own end."""
+        return (ANY_CAUSE, FAULT_MARGIN_S) if self.is_overdue else (INTERRUPTION, IN_FLIGHT_S)
+
+    @property
     def command(self) -> Command:
         return words("PUBLISH", CHANNEL, self.name) if self.is_message else words("SET", self.name, 1)
 
@@ -48,10 +63,18 @@ class Action:
 
 
 @dataclass
+class Subscription:
+    """One connection of a subscriber."""
+
+    node: str
+    idle_at: float = 0.0  # when it last had read all its pushes, and awaited no reply
+
+
+@dataclass
 class Inbox:
     """What one subscriber's connection has received of one pipeline."""
 
-    subscriber: str
+    subscription: Subscription
     effect: str  # "notification" or "invalidation"
     expected: set[Action] = field(default_factory=set)  # the writes whose effects it must get
     pushes: list[Action] = field(default_factory=list)
@@ -65,28 +88,45 @@ class Pipeline:
     actions: list[Action]
     sent_at: float = FOREVER
     inboxes: list[Inbox] = field(default_factory=list)
+    last_reply_at: float = FOREVER
+    senders: set[str] = field(default_factory=set)  # the publisher's node and the leaders, from which pushes come
 
     def violations(self, excuses: Excuses) -> Iterator[str]:
         for inbox in self.inboxes:
-            for problem in self._problems(inbox, excuses):
-                lines = [f"{inbox.subscriber}: {problem}", f"{self.publisher} has sent at {self.sent_at:.4f}:"]
+            for problem in (*_surplus(inbox), *self._disorder(inbox, excuses), *self._losses(inbox, excuses)):
+                lines = [f"a subscriber of {inbox.effect}s on {inbox.subscription.node}: {problem}"]
+                lines.append(f"{self.publisher} has sent at {self.sent_at:.4f}:")
                 lines += [*self.actions, f"pushes until {inbox.last_push_at:.4f}:", *inbox.pushes]
                 yield "\n".join(map(str, lines))
 
-    def _problems(self, inbox: Inbox, excuses: Excuses) -> Iterator[str]:
-        pushes = inbox.pushes
-        for action in pushes:
-            is_exact = action.is_message or inbox.effect == "notification"  # invalidations may be unnecessary
-            if is_exact and (pushes.count(action) > 1 or action.outcome == "not applied"):
-                yield f"a surplus push for {action}"
+    def _disorder(self, inbox: Inbox, excuses: Excuses) -> Iterator[str]:
+        pushes, nodes = inbox.pushes, {inbox.subscription.node, *self.senders}
         for earlier, later in combinations(self.actions, 2):
             has_overtaken = later in pushes and earlier not in pushes[: pushes.index(later)]
             if has_overtaken and _must_precede(earlier, later, inbox):
-                causes, margin_s = (ANY_CAUSE, RECOVERY_S) if earlier.is_overdue else (INTERRUPTION, IN_FLIGHT_S)
-                excuse = f"{inbox.effect} out of order" if earlier in pushes else "lost push"
-                if not excuses.grant_during(excuse, causes, self.sent_at - margin_s, inbox.last_push_at):
+                excuse, (causes, margin_s) = f"{inbox.effect} out of order", earlier.delays
+                if not (earlier.is_message or later.is_message):  # one leader sends both over one link
+                    excuse, causes = "notifications out of log order", NEW_SOURCE if earlier in pushes else LOSS
+                if not excuses.grant_during(excuse, causes, self.sent_at - margin_s, inbox.last_push_at, *nodes):
                     yield f"the push for {later} has overtaken that for {earlier}"
-                return
+
+    def _losses(self, inbox: Inbox, excuses: Excuses) -> Iterator[str]:
+        nodes = {inbox.subscription.node, *self.senders}
+        for action in self.actions:
+            is_owed = action.outcome == "applied" and (action.is_message or action in inbox.expected)
+            if is_owed and action not in inbox.pushes:
+                causes, margin_s = action.delays
+                due_at = excuses.recovered_at(self.last_reply_at + DELIVERY_S, causes, margin_s)
+                has_waited = due_at <= inbox.subscription.idle_at
+                if has_waited and not excuses.grant_during("lost push", LOSS, self.sent_at - margin_s, due_at, *nodes):
+                    yield f"the push for {action} is lost"
+
+
+def _surplus(inbox: Inbox) -> Iterator[str]:
+    for action in inbox.pushes:
+        is_exact = action.is_message or inbox.effect == "notification"  # invalidations may be unnecessary
+        if is_exact and (inbox.pushes.count(action) > 1 or action.outcome == "not applied"):
+            yield f"a surplus push for {action}"
 
 
 def _must_precede(earlier: Action, later: Action, inbox: Inbox) -> bool:
@@ -120,14 +160,21 @@ class Publisher(ClientTask):
             self._pipelines.append(pipeline)
             yield 2 * (POLL_S + self.think_s())
             pipeline.sent_at, commands = world.now, list(map(self._commands, requests))
+            pipeline.senders.add(self.socket.node.name)
+            self._note_leaders(pipeline)
             yield from self.send_in_packets([command for each in commands for command in each])
             for request, sent in zip(requests, commands, strict=True):
                 reply = (yield from self.replies(len(sent)))[-1]
                 # As in Redis, a script has published its earlier messages even if its first write is refused.
                 is_partial = str(reply).startswith("MISCONF") and "@user_script" in str(reply)
                 outcome = "unknown" if is_partial else outcome_of(reply)
+                pipeline.last_reply_at = world.now
+                self._note_leaders(pipeline)
                 for action in request:
                     action.outcome, action.is_overdue = outcome, world.now - pipeline.sent_at >= timeout_s
+
+    def _note_leaders(self, pipeline: Pipeline) -> None:
+        pipeline.senders.update(leader.node for leader in map(self.world.leader_of, self.world.shards) if leader)
 
     def _actions(self, request: int, slots: list[int | None]) -> list[Action]:
         stem = f"effect{len(self._pipelines)}.{request}"
@@ -147,7 +194,7 @@ class _EffectSubscriber(ClientTask):
     """Records the pushes for the pipelines that are created after it has subscribed."""
 
     effect: str
-    subscription: Command
+    command: Command  # enables the effects
 
     def __init__(self, world: World, name: str, pipelines: list[Pipeline]) -> None:
         super().__init__(world, name)
@@ -159,14 +206,15 @@ class _EffectSubscriber(ClientTask):
 
     def use_connection(self) -> Steps[None]:
         self._watched: dict[bytes, tuple[Inbox, Action]] = {}
-        yield from self.call(words("HELLO 3"), self.subscription, words("SUBSCRIBE", CHANNEL))
-        seen = len(self._pipelines)
+        yield from self.call(words("HELLO 3"), self.command, words("SUBSCRIBE", CHANNEL))
+        seen, subscription = len(self._pipelines), Subscription(self.socket.node.name)
         while not self.should_stop and self.rng.random() > 0.003:
-            yield from self.await_push(POLL_S)
+            if not (yield from self.await_push(POLL_S)):
+                subscription.idle_at = self.world.now
             for pipeline in self._pipelines[seen:]:
                 seen += 1
                 if pipeline.sent_at == FOREVER:
-                    pipeline.inboxes.append(inbox := Inbox(str(self), self.effect))
+                    pipeline.inboxes.append(inbox := Inbox(subscription, self.effect))
                     self._watched |= {action.name: (inbox, action) for action in pipeline.actions}
                     yield from self.expect(inbox, [action for action in pipeline.actions if not action.is_message])
 
@@ -182,7 +230,7 @@ class NotifiedSubscriber(_EffectSubscriber):
     """It needs `Parameters.options` to enable notifications."""
 
     effect = "notification"
-    subscription = words("SUBSCRIBE __keyevent@0__:set")
+    command = words("SUBSCRIBE __keyevent@0__:set")
 
     def expect(self, inbox: Inbox, writes: list[Action]) -> Steps[None]:
         inbox.expected.update(writes)
@@ -194,7 +242,7 @@ class NotifiedSubscriber(_EffectSubscriber):
 
 class CachingSubscriber(_EffectSubscriber):
     effect = "invalidation"
-    subscription = words("CLIENT TRACKING ON")
+    command = words("CLIENT TRACKING ON")
 
     def expect(self, inbox: Inbox, writes: list[Action]) -> Steps[None]:
         if writes:

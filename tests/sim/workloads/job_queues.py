@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.checks import list_check
-from tests.sim.checks.excuses import ANY_CAUSE, RECOVERY_S, Cause
+from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S, Cause
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import Operation
 from tests.sim.sockets import LATENCY_S, Socket
@@ -83,7 +83,7 @@ class JobQueue:
             return excuses.grant("element sent after the disconnect (pause)")
         due_at = excuses.recovered_at(self.closed_at + PUSH_BACK_S)
         if self._is_logged(element):
-            return excuses.grant_during("element logged as lost", ANY_CAUSE, self._opened_at - RECOVERY_S, due_at)
+            return excuses.grant_during("element logged as lost", ANY_CAUSE, self._opened_at - FAULT_MARGIN_S, due_at)
         node = self._socket.node.name
         return excuses.grant_during("element not pushed back", Cause.NODE_DOWN, self._opened_at, due_at, node)
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from tests.sim.checks.excuses import ANY_CAUSE, IN_FLIGHT_S, RECOVERY_S, SILENCE
+from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S, IN_FLIGHT_S, SILENCE
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import Outcome
 from tests.sim.workloads.client_tasks import SLOTS_USED, ClientTask, Command, Steps, key_in, outcome_of, words
@@ -104,10 +104,10 @@ class Session:
         """Returns whether a fault has ended the wait for the delivery of a request's message to `node`."""
         if not request.keys and not all(each.keys for each in ahead):
             return False  # plain PUBLISH commands share one link, however slow it is
-        grant = partial(self._excuses.grant_during, "message out of order", end=request.replied_at)
+        grant = partial(self._excuses.grant_during, "message out of order")
         if request.is_overdue:
-            return grant(ANY_CAUSE, request.sent_at - RECOVERY_S)
-        return grant(SILENCE, request.sent_at - IN_FLIGHT_S, node=node)
+            return grant(ANY_CAUSE, request.sent_at - FAULT_MARGIN_S, request.replied_at)
+        return grant(SILENCE, request.sent_at - IN_FLIGHT_S, request.replied_at, node)
 
     def _check_value(self, read: Read, key: bytes, numbers: list[int]) -> Iterator[str]:
         yield from self._check_effects(numbers)

@@ -19,7 +19,7 @@ from tests.sim.simulation import Result
 from tests.sim.workloads.client_caches import CachedKeys, CachingWriter
 from tests.sim.workloads.client_tasks import Disconnected
 from tests.sim.workloads.clients import CORRUPT_VALUE, Client
-from tests.sim.workloads.effect_order import Action, Inbox, Pipeline
+from tests.sim.workloads.effect_order import Action, Inbox, Pipeline, Subscription
 from tests.sim.workloads.job_queues import JobQueue
 from tests.sim.workloads.message_order import Request, Session
 from tests.sim.world import World
@@ -67,8 +67,12 @@ def test_many_unknown_operations_do_not_keep_the_search_in_a_dead_end():
 )
 def test_only_what_could_have_removed_an_element_excuses_its_absence(others, is_excused):
     excuses = Excuses()
-    assert any(list_check.violations([op("RPUSH q a", 3, 4, 1), *others], [], excuses)) != is_excused
+    assert any(list_check.violations([op("RPUSH q a", 3, 4, 1), *others], [], excuses, last_flush_at=5)) != is_excused
     assert excuses.counts.total() == is_excused
+
+
+def test_an_unanswered_flush_excuses_no_element_that_was_pushed_after_its_execution():
+    assert any(list_check.violations([op("FLUSHALL", 1), op("RPUSH q a", 3, 4, 1)], [], Excuses(), last_flush_at=2))
 
 
 @pytest.mark.parametrize(
@@ -165,5 +169,29 @@ def test_a_replica_lacks_only_the_keys_that_were_corrupted_on_it(world):
 )
 def test_a_message_follows_earlier_effects_and_precedes_the_later_ones_of_its_transaction(order, is_valid):
     actions = [Action(b"k", slot, request, "applied") for slot, request in ((0, 0), (None, 1), (1, 1), (2, 2))]
-    inbox = Inbox("subscriber", "notification", set(actions), [actions[int(at)] for at in order])
+    inbox = Inbox(Subscription("a"), "notification", set(actions), [actions[int(at)] for at in order])
     assert any(Pipeline("publisher", actions, 0, [inbox]).violations(Excuses())) != is_valid
+
+
+@pytest.mark.parametrize(
+    ("order", "cause", "node", "is_excused"),
+    [
+        ("021", Cause.PAUSE, "b", True),
+        ("021", Cause.PAUSE, "c", False),
+        ("102", Cause.PAUSE, "b", False),
+        ("102", Cause.CLOSED_LINK, "b", False),
+        ("102", Cause.LEADER_CHANGE, "b", True),
+        ("12", Cause.CLOSED_LINK, "a", True),
+        ("02", Cause.SLOW_LINK, "a", False),
+        ("", Cause.CLOSED_LINK, "a", True),
+        ("", Cause.CLOSED_LINK, "c", False),
+        ("01", Cause.PAUSE, "a", False),
+    ],
+)
+def test_a_late_or_lost_push_needs_a_matching_fault_on_its_way(world, order, cause, node, is_excused):
+    """Node b sends two notifications of one slot, and then a message, to node a."""
+    world.excuses.note(cause, 10, node)
+    actions = [Action(b"k", slot, request, "applied") for request, slot in enumerate((0, 0, None))]
+    pushes = [actions[int(at)] for at in order]
+    inbox = Inbox(Subscription("a", idle_at=20), "notification", set(actions), pushes, last_push_at=11)
+    assert any(Pipeline("publisher", actions, 10, [inbox], 11, {"b"}).violations(world.excuses)) != is_excused
