@@ -5,10 +5,10 @@
 #   make test       lint, and the smoke tests: most unit tests, a simulated cluster, and a real one whose leader
 #                   is killed; installs only into .venv
 #   make test-quick run all unit, contract, scenario and integration tests that are not marked slow
-#   make test-ci    `make test`, then all other tests except the campaigns, some again on RocksDB, and `make lowest`;
+#   make test-ci    `make test`, then all other tests except the campaigns, and some again on RocksDB;
 #                   installs Helm with micromamba and, as root, Redis and systemd-analyze with apt
-#   make test-all   `make test-ci`, then further variants, the long campaigns and third-party tools; as root, installs
-#                   the tools with apt
+#   make test-all   `make test-ci`, then further variants, the long campaigns, third-party tools and `make lowest`;
+#                   as root, installs the tools with apt
 #   make retest     after a fix: lint, the tests that failed in the last run of each target, then the quick tests
 #   make test-SUITE run what CI runs of tests/SUITE, as in: make test-released
 #   make lowest     run a subset of the tests with the lowest dependency versions that pyproject.toml allows
@@ -49,7 +49,7 @@ SMOKE := $(addprefix tests/,integration/test_leader_kill.py scenarios/test_sim.p
 	contract/test_batched_commands.py) $(filter-out %/search %/harness,$(UNIT))
 
 # Each job of .github/workflows/ci.yml sets its own.
-CI_TARGETS := test test-rest test-rocksdb lowest
+CI_TARGETS := test test-rest test-rocksdb
 
 # The tests start thousands of Python processes, which should not each compile what they import.
 unexport PYTHONDONTWRITEBYTECODE
@@ -64,11 +64,11 @@ LOWEST := unit/shard/test_messages integration/test_cli unit/peers/test_codec \
 # These compatibility tests run a second time, against Redis 8.
 NEWER := command_docs redis_8 import_export
 
-# These tests run a second time, on the RocksDB engine.
-ROCKSDB := $(addprefix tests/compat/test_, \
-	differential.py::test_replies_match_redis differential.py::test_replicas_end_in_the_same_state_as_redis \
-	differential.py::test_every_node_of_a_cluster_matches_redis transactions.py hashes_and_sets.py) \
-	tests/property/test_migration.py tests/property/test_search.py \
+# These tests run a second time, on the RocksDB engine; the long ones only in `make test-all`.
+ROCKSDB := $(addprefix tests/compat/test_,differential.py::test_replies_match_redis transactions.py) \
+	tests/property/test_migration.py
+ROCKSDB_LONG := $(addprefix tests/compat/test_,differential.py::test_replicas_end_in_the_same_state_as_redis \
+	differential.py::test_every_node_of_a_cluster_matches_redis hashes_and_sets.py) tests/property/test_search.py \
 	tests/scenarios/cluster/test_changes_under_load.py::test_a_cluster_grows_and_shrinks_under_load
 
 # The flags of `respkv cluster` for `make run`.
@@ -80,7 +80,7 @@ SECONDS ?= 60
 ENGINE ?= seeds
 
 .PHONY: run test test-ci test-all test-quick test-rest test-campaigns test-rocksdb test-redis-8 tools lint libraries
-.PHONY: retest test-smoke ci-tools test-image-python $(SUITES) lowest lock sim bench crash fuzz clean
+.PHONY: retest test-smoke test-rocksdb-long ci-tools test-image-python $(SUITES) lowest lock sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
@@ -95,7 +95,7 @@ test-ci:
 	@.ci/suites $(CI_TARGETS)
 
 test-all: tools .venv-lowest/.stamp .venv-image/.stamp
-	@.ci/suites $(CI_TARGETS) test-campaigns test-redis-8 test-image-python
+	@.ci/suites $(CI_TARGETS) lowest test-campaigns test-rocksdb-long test-redis-8 test-image-python
 
 retest: lint
 	@$(if $(FAILED_TARGETS),$(MAKE) --no-print-directory -k SELECT=--last-failed $(FAILED_TARGETS))
@@ -130,7 +130,8 @@ test-rest: .venv/.stamp-dev
 test-campaigns: .venv/.stamp-dev
 	$(BIN)/$(PYTEST) $(PARALLEL) -m campaign $(ALL)
 
-test-rocksdb: .venv/.stamp-dev
+test-rocksdb-long: ROCKSDB = $(ROCKSDB_LONG)
+test-rocksdb test-rocksdb-long: .venv/.stamp-dev
 	RESPKV_TEST_ENGINE=rocksdb $(BIN)/$(PYTEST) $(PARALLEL) -m 'not campaign' $(ROCKSDB)
 
 test-redis-8: .venv/.stamp-dev

@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: # together, the tests that .ci/run runs without arguments
+        targets: # together, the tests that .ci/run runs without arguments, and `lowest`
           - lint test-unit test-contract lowest
           - test-scenarios
           - test-sim test-fuzz test-property test-models
