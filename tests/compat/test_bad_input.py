@@ -206,6 +206,7 @@ def many_files(count: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.campaign
 def test_almost_10000_idle_clients_use_little_memory_and_delay_no_other_client(single: NodeProcess) -> None:
     count = 9900
     with many_files(count + 500), ExitStack() as stack, single.client() as client:

@@ -20,6 +20,7 @@ from tests.support.cluster import NodeProcess, TestCluster, wait_until
 # --- one client ---
 
 
+@pytest.mark.ci_cases(3)
 def test_string_commands_work_on_every_node_in_both_protocols(client: redis.Redis) -> None:
     assert client.set("key", "value") is True
     assert client.get("key") == b"value"
@@ -315,6 +316,7 @@ def test_a_cluster_client_sees_every_node_as_a_master(cluster_client: RedisClust
     assert cluster_client.cluster_info()["cluster_state"] == "ok"
 
 
+@pytest.mark.ci_cases(1)
 def test_a_cluster_client_reads_and_writes_all_keys(cluster_client: RedisCluster, cluster: TestCluster) -> None:
     for number in range(300):
         assert cluster_client.set(f"key:{number}", number)
@@ -330,6 +332,7 @@ def test_a_cluster_client_reads_and_writes_all_keys(cluster_client: RedisCluster
         assert client.dbsize() == 303
 
 
+@pytest.mark.ci_cases(1)
 def test_a_cluster_client_aggregates_results_across_nodes(cluster_client: RedisCluster) -> None:
     keys = {f"key:{number}".encode() for number in range(300)}
     for key in keys:

@@ -142,11 +142,12 @@ def both(redis_port: int, single: NodeProcess) -> Iterator[Both]:
         server.close()
 
 
-def test_config_set_accepts_and_rejects_the_same_values_as_redis(both: Both) -> None:
+@pytest.mark.parametrize("step", [5, pytest.param(1, marks=pytest.mark.campaign)])
+def test_config_set_accepts_and_rejects_the_same_values_as_redis(both: Both, step: int) -> None:
     differ = []
-    for name in both.names:
+    for number, name in enumerate(both.names):
         values = [] if name in NOT_COMPARED else [value for value in VALUES if value not in LEFT_OUT.get(name, ())]
-        for value in values + SPECIAL.get(name, []):
+        for value in values[number % step :: step] + SPECIAL.get(name, []):
             theirs, ours = both.ask("SET", name, value)
             if name == "loglevel" and ours[0] == "-":  # the error also lists a level that Redis 7.0 lacks
                 ours = ("-", ours[1].removesuffix(b", nothing"))

@@ -155,7 +155,7 @@ def has_one_order(args: Command) -> bool:
     return args[1] in (b"l", b"t") and not {b"ALPHA", b"LIMIT"} <= options
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.ci_cases(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(
     items=st.lists(elements, min_size=1, max_size=12),
@@ -209,6 +209,7 @@ def node(shared_single: NodeProcess, protocol: int) -> Iterator[StringsTarget]:
     target.close()
 
 
+@pytest.mark.ci_cases(1)
 @settings(max_examples=80, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(node_commands, max_size=40))
 def test_a_node_with_three_shards_matches_redis(
@@ -225,6 +226,7 @@ def one_shard(tmp_path_factory: pytest.TempPathFactory, protocol: int) -> Iterat
         target.close()
 
 
+@pytest.mark.ci_cases(1)
 @settings(max_examples=25, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(node_commands, max_size=40))
 @example(script=[[b"MSETNX", b"a", b"1", b"b", b"2"], [b"RENAME", b"a", b"c"], [b"BITOP", b"OR", b"a", b"b", b"c"]])
@@ -253,6 +255,7 @@ def test_every_node_of_a_cluster_matches_redis(
     assert_same(strings_redis, members[which], script)
 
 
+@pytest.mark.ci_cases(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(stored=st.lists(st.one_of(values, compressible, st.integers(1, 60).map(lambda n: b"x" * n)), max_size=20))
 @example(stored=[b"9999", b"10000", b"0", b"-1", b"007"])

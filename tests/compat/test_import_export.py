@@ -187,6 +187,7 @@ def fill_large(client: redis.Redis, last: str) -> None:
     pipeline.execute()
 
 
+@pytest.mark.campaign
 def test_large_values_are_compared_in_chunks(
     server: respkv.Server, ours: redis.Redis, theirs: redis.Redis, redis_port: int
 ) -> None:

@@ -132,6 +132,7 @@ def test_flags_of_the_follower_are_refused_without_it(flag, tmp_path, capsys):
     assert "need --follow" in capsys.readouterr().err
 
 
+@pytest.mark.campaign
 def test_a_new_timeline_stops_the_follower_and_the_remedy_works(tmp_path, monkeypatch):
     """The archive is in S3, which fails some requests."""
     with S3Mock() as store, stable_cluster(tmp_path, 1, 2) as cluster, running_redis(tmp_path) as port:

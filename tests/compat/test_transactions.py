@@ -36,6 +36,7 @@ def test_a_queueing_error_aborts_the_transaction(client: redis.Redis) -> None:
     assert client.dbsize() == 0
 
 
+@pytest.mark.ci_cases(2)
 def test_keys_of_one_shard_with_different_slots_may_be_mixed(client: redis.Redis, cluster: TestCluster) -> None:
     keys = [key for key in (f"k{number}" for number in range(40)) if cluster.shard_of(key) == 1]
     pipeline = client.pipeline()

@@ -13,6 +13,7 @@ from tests.support.cluster import running_cluster, wait_until
 from tests.support.seaweedfs import SeaweedFS
 
 
+@pytest.mark.campaign
 def test_restores_add_up_after_kills_and_a_new_shard(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path / "data") as cluster,

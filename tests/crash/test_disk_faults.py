@@ -114,6 +114,7 @@ def test_fsync_errors_on_all_disks_at_once_lose_nothing_acknowledged(faulty: Fau
     check(cluster, writers)
 
 
+@pytest.mark.campaign
 def test_a_disk_failure_at_startup_prevents_the_start_until_the_disk_recovers(faulty: Faulty) -> None:
     victim = faulty.cluster.nodes[1]
     with faulty.cluster.nodes[0].client() as client:

@@ -31,6 +31,7 @@ def wait_refilled(cluster: TestCluster, node: NodeProcess) -> None:
     wait_until(is_refilled, f"{node.name} is refilled")
 
 
+@pytest.mark.campaign
 def test_the_secret_rotates_through_a_file_while_nodes_restart(tmp_path: Path) -> None:
     with cluster_with(tmp_path, "first") as cluster:
         cluster.stop()

@@ -27,7 +27,7 @@ def archiver(path, node):
             process.kill()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.campaign
 @pytest.mark.parametrize(("nodes", "engine"), [(1, "bitcask"), (3, "rocksdb")])
 def test_a_lost_key_is_named_and_restored_from_the_archive(tmp_path, nodes, engine):
     archive = tmp_path / "archive"

@@ -43,6 +43,7 @@ def foreign(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return cluster["n3"].directory
 
 
+@pytest.mark.campaign
 def test_wrong_directories_are_refused_while_the_other_nodes_serve(tmp_path: Path, foreign: Path) -> None:
     with cluster_with(tmp_path / "cluster", "first") as cluster:
         n1, n2, n3 = cluster.nodes

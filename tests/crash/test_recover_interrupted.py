@@ -79,6 +79,7 @@ def outcome(directories: list[Path]) -> list[Any]:
     return state
 
 
+@pytest.mark.campaign
 def test_a_second_run_completes_an_interrupted_one(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     n1, n2, _ = cluster.nodes
     directories = [n1.directory, n2.directory]

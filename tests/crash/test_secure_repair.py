@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from respkv.admin.client import Address, Client, parse_info
 from respkv.admin.tls import TlsOptions
 from tests.sim.faults.corruption import value_of
@@ -21,6 +23,7 @@ OPTIONS = {"ENGINE": "bitcask", "READ_CACHE_BYTES": "0", "TLS_CLUSTER": "yes", "
 KEYS = [f"app:{number}" for number in range(20)]
 
 
+@pytest.mark.campaign
 def test_a_different_corrupt_record_on_each_node_is_repaired(tmp_path):
     authority = Authority(tmp_path)
     flags = authority.tool_flags()

@@ -14,16 +14,15 @@ from tests.fuzz.source import ByteRandom
 from tests.fuzz.targets import CASES, CASES_DEFAULT, MEMORY_BYTES_MAX, TARGETS
 
 pytestmark = pytest.mark.filterwarnings("error")
-SLOW = {"data_commands", "extreme_values", "messages_of_a_peer", "append_only_files"}
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.slow) if name in SLOW else name for name in TARGETS]
-)
-def test_every_input_is_accepted_or_cleanly_rejected(name: str) -> None:
+@pytest.mark.parametrize("name", TARGETS)
+@pytest.mark.parametrize("share", [0.3, pytest.param(1, marks=pytest.mark.campaign)])
+def test_every_input_is_accepted_or_cleanly_rejected(name: str, share: float) -> None:
+    count = int(share * CASES.get(name, CASES_DEFAULT))
     target = TARGETS[name]
 
-    @settings(max_examples=CASES.get(name, CASES_DEFAULT), suppress_health_check=list(HealthCheck), database=None)
+    @settings(max_examples=count, suppress_health_check=list(HealthCheck), database=None)
     @given(st.one_of(st.integers(0, 2**64 - 1).map(Random), st.binary(max_size=400).map(ByteRandom)))
     def cases(rng: Random) -> None:
         target(rng)

@@ -383,7 +383,7 @@ def suggested(output: str) -> list[list[str]]:
     return [shlex.split(command) for command in output.split("`")[1::2]]
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.ci_cases(1)
 @one_engine
 @pytest.mark.parametrize("flag", ["--keep-existing", "--replace"])
 @pytest.mark.parametrize("selection", [(), ("--database", 3), ("--match", "[dn]*")])
@@ -455,7 +455,7 @@ def test_a_time_outside_the_periods_is_refused(source, cli, file, at):
     assert list(file.parent.glob("restored*")) == []
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("is_file", [True, False])
 def test_a_full_temporary_directory_is_named_and_left_empty(source, url, target, file, tmp_path, is_file):
     words = ["restore", source.path, *(("--to", file) if is_file else ("--url", url))]
@@ -523,6 +523,7 @@ def test_a_bad_log_object_is_named_and_limits_the_period(source, copy, cli, file
     cli("restore", copy, "--at", period.logs[at - 1][1].until_us / 1e6, "--to", file)
 
 
+@pytest.mark.ci_cases(1)
 def test_an_older_base_copy_stands_in_for_a_corrupt_one(source, copy, cli, url):
     name = only_period(copy).bases[-1].folder.piece_name(1, 0)
     flip_last_byte(copy / name)

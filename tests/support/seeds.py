@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-SLOW_SEEDS = 2
+SLOW_SEEDS = 1
 
 
 def seeds(quick: int, total: int) -> list[Any]:

@@ -82,6 +82,7 @@ def test_a_cluster_grows_and_shrinks_under_load() -> None:
         assert sum(node.server.migration_stats.slots_moved for node in world.up()) > SLOTS
 
 
+@pytest.mark.campaign
 @pytest.mark.slow
 def test_a_shard_moves_to_other_nodes_and_back_without_a_failed_command() -> None:
     acknowledged = 0

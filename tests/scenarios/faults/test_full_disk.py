@@ -411,6 +411,7 @@ def test_a_halted_follower_resumes_if_the_leader_cannot_reach_the_other_one(sim:
     assert sim.call("a", ["DEL", *keys]) == 1
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("full", ["bc", "abc"])
 def test_a_majority_of_full_disks_rejects_writes_loses_nothing_and_recovers(full: str) -> None:

@@ -89,6 +89,7 @@ class MixedWriter(Client):
         self.acks += 1
 
 
+@pytest.mark.campaign
 @pytest.mark.slow
 def test_equal_replicas_never_differ_under_writes_failovers_snapshots_and_membership_changes():
     with Sim(verify_interval_s=1, journal_keep_bytes=0) as sim:

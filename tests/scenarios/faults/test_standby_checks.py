@@ -177,6 +177,7 @@ def test_an_eviction_policy_on_any_node_withdraws_consistency_until_it_is_reset(
         standby.assert_current()
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("ahead_s", [{}, {"b": 600}, {"a": -600, "b": -600}])
 def test_expiry_by_any_clock_is_no_difference(ahead_s):
     commands = "SET k{0} v EX {1}", "HSET h{0} f v", "HEXPIRE h{0} {1} FIELDS 1 f"

@@ -117,6 +117,7 @@ def inspect(machine: Machine) -> Recovered:
     return Recovered(machine.db.slot_record, machine.locks.are_held, moved, machine.read([b"GET", b"s"], stale=True))
 
 
+@pytest.mark.campaign
 @pytest.mark.slow
 def test_every_combination_of_moments_leaves_one_owner_with_all_keys_or_none(replicas):
     with MigrationSim(page_items_max=8, migration_part_rows=4, migration_delete_keys=3) as sim:
