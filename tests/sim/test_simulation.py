@@ -85,7 +85,7 @@ FAMILIES = {
         ("corrupt block", "corrupt table file", "corrupt record", "snapshot_installed", "loses power"),
     ),
     "lost blocks": (LOST_BLOCKS_FROM + 4, 29, ("corrupt copies", "damaged_files_kept")),
-    "cold reads": (COLD_FROM + 52, 6, ("cold read", "evicted after its fetch", "reads hang", "migration_copied")),
+    "cold reads": (COLD_FROM + 52, 8, ("cold read", "evicted after its fetch", "reads hang", "migration_copied")),
     "slow links": (SLOW_LINKS_FROM + 2, 6, ("large response on a slow link",)),
     "connection order": (
         ORDER_FROM + 23,
