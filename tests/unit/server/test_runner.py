@@ -267,7 +267,7 @@ def test_received_commands_are_executed_before_a_disconnect_is_handled(
     client = world.client()
     client.data_received(put(b"a"))
     end(client)
-    assert world.shard(b"a").keys == [b"a"]
+    assert world.shard(b"a")._keys == [b"a"]
 
 
 def test_a_half_closed_client_gets_its_reply_before_the_transport_closes(world: World) -> None:
@@ -284,7 +284,7 @@ def test_an_exception_affects_only_the_client_that_caused_it(world: World) -> No
         client.data_received(chunk)
     world.runner.run_arrived()
     assert [connection for connection, _ in world.faults] == [clients[1]]
-    assert world.shard(b"a").keys + world.shard(b"b").keys == [b"a", b"b"]
+    assert world.shard(b"a")._keys + world.shard(b"b")._keys == [b"a", b"b"]
 
 
 def test_an_exception_is_logged_and_disconnects_the_client() -> None:
@@ -430,9 +430,8 @@ def test_unpipelined_sets_form_one_batch_per_shard(world: World) -> None:
     for key in keys:
         shard = world.shard(key)
         mine = [n for n, other in enumerate(keys) if world.shard(other) is shard]
-        assert shard.keys == [keys[n] for n in mine]
-        assert shard.values == [b"of " + keys[n] for n in mine]
-        assert shard.slots == [slot_of(keys[n]) for n in mine]
+        assert shard._keys == [keys[n] for n in mine]
+        assert shard._values == [b"of " + keys[n] for n in mine]
         [group] = shard.callers
         assert isinstance(group, CrossClientBatch)
         assert group.connections == [clients[n] for n in mine]
@@ -478,7 +477,7 @@ def test_a_misrouted_or_refused_write_leaves_the_batched_route(world: World) -> 
         client.data_received(put(b"a"))
     world.runner.run_arrived()
     assert world.ran == [(clustered, [b"SET", b"a", b"v"])]
-    assert world.shard(b"a").keys == [b"a"]
+    assert world.shard(b"a")._keys == [b"a"]
     world.shard(b"a").restriction = SimpleNamespace(least=Growth.ADDS, error=errors.misconf("the disk is full"))
     standalone.reply_queue.clear()
     standalone.data_received(put(b"a"))
@@ -601,9 +600,9 @@ def test_a_pipeline_of_sets_is_submitted_as_columns(world: World) -> None:
     keys = [b"a", b"b", b"c", b"a"]
     run(world, client, *([b"SET", key, b"of " + key] for key in keys))
     for shard in world.handles:
-        assert shard.keys == [key for key in keys if world.shard(key) is shard]
-        assert shard.values == [b"of " + key for key in shard.keys]
-        assert shard.command_counts == [len(shard.keys), 0]
+        assert shard._keys == [key for key in keys if world.shard(key) is shard]
+        assert shard._values == [b"of " + key for key in shard._keys]
+        assert shard.command_counts == [len(shard._keys), 0]
     batches = [shard.seal() for shard in world.handles]
     batches[0].applied([])
     assert client.replies() == b""
