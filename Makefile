@@ -9,6 +9,8 @@
 #                   installs Helm with micromamba and, as root, Redis and systemd-analyze with apt
 #   make test-all   `make test-ci`, then further variants, the long campaigns, third-party tools and `make lowest`;
 #                   as root, installs the tools with apt
+#   make test-mutations
+#                   check that the tests find every planted bug
 #   make retest     after a fix: lint, the tests that failed in the last run of each target, then the quick tests
 #   make test-SUITE run what CI runs of tests/SUITE, as in: make test-released
 #   make lowest     run a subset of the tests with the lowest dependency versions that pyproject.toml allows
@@ -80,7 +82,8 @@ SECONDS ?= 60
 ENGINE ?= seeds
 
 .PHONY: run test test-ci test-all test-quick test-rest test-campaigns test-rocksdb test-redis-8 tools lint libraries
-.PHONY: retest test-smoke test-rocksdb-long ci-tools test-image-python $(SUITES) lowest lock sim bench crash fuzz clean
+.PHONY: retest test-smoke test-mutations test-rocksdb-long ci-tools test-image-python $(SUITES)
+.PHONY: lowest lock sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
@@ -129,6 +132,9 @@ test-rest: .venv/.stamp-dev
 
 test-campaigns: .venv/.stamp-dev
 	$(BIN)/$(PYTEST) $(PARALLEL) -m campaign $(ALL)
+
+test-mutations: .venv/.stamp-dev
+	$(BIN)/$(PYTEST) $(PARALLEL) -m mutation tests/sim tests/scenarios tests/unit/raft
 
 test-rocksdb-long: ROCKSDB = $(ROCKSDB_LONG)
 test-rocksdb test-rocksdb-long: .venv/.stamp-dev

@@ -17,10 +17,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: # together, the tests that .ci/run runs without arguments, and `lowest`
+        targets: # together, the tests that .ci/run runs without arguments, `lowest` and `test-mutations`
           - lint test-unit test-contract lowest
           - test-scenarios
-          - test-sim test-fuzz test-property test-models
+          - test-sim test-fuzz test-property test-models test-mutations
           - test-compat test-rocksdb
           - test-crash test-released test-integration
     runs-on: ubuntu-24.04

@@ -64,7 +64,8 @@ def test_the_jobs_of_the_workflow_together_run_what_ci_runs() -> None:
     variables = output("make", "-s", "--eval=show: ; @echo $(CI_TARGETS); echo $(SUITES)", "show")
     targets, suites = map(str.split, variables.splitlines())
     jobs = re.findall(r"^ {10}- (.*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.M)
-    assert sorted(" ".join(jobs).split()) == sorted({"lint", "lowest", *suites, *targets} - {"test", "test-rest"})
+    expected = {"lint", "lowest", "test-mutations", *suites, *targets} - {"test", "test-rest"}
+    assert sorted(" ".join(jobs).split()) == sorted(expected)
 
 
 @pytest.mark.parametrize(("ci", "status"), [("", 0), ("true", 1)])

@@ -110,6 +110,12 @@ def test_every_planted_bug_has_a_recorded_seed_or_a_scenario():
     assert MUTATIONS.keys() - seeded() == set(re.findall(r'"(\w+)"', arguments))
 
 
+def test_every_bug_can_be_planted() -> None:
+    for mutation in MUTATIONS.values():
+        with mutation.planted():  # raises if a name is missing
+            pass
+
+
 def test_the_trace_does_not_depend_on_the_inode_of_an_unnamed_file():
     def trace(inode):
         with Sim(nodes=1) as sim:

@@ -172,6 +172,7 @@ def test_a_failing_seed_prints_its_event_log() -> None:
         assert word in output
 
 
+@pytest.mark.mutation
 @pytest.mark.timeout(900)
 def test_every_planted_bug_without_a_scenario_is_found_by_a_seed() -> None:
     assert "NOT FOUND" not in simulate("mutations")

@@ -8,15 +8,15 @@ import pytest
 
 
 def mark_variants(items: list[pytest.Item]) -> None:
-    """Marks the cases that CI leaves out as campaigns."""
+    """Marks the cases that CI leaves out as campaigns, including those with a planted bug."""
     tests = defaultdict(list)
     for item in items:
         has = item.get_closest_marker
+        if has("mutation"):
+            item.add_marker(pytest.mark.campaign)
         if has("ci_cases") and has("slow") and not has("campaign"):
             tests[item.parent, item.originalname].append(item)
     for cases in tests.values():
-        if "bug" in cases[0].callspec.params:
-            raise pytest.UsageError(f"{cases[0].nodeid}: every planted bug runs in CI; remove ci_cases")
         (count,) = cases[0].get_closest_marker("ci_cases").args
         kept = most_diverse([case.callspec.id for case in cases], count)
         for case in cases:

@@ -46,7 +46,7 @@ def finds(*names: str) -> Callable[[Callable[[], None]], Any]:
     """Makes a scenario a test that must pass as it is, and must fail with each of these bugs planted."""
 
     def decorate(scenario: Callable[[], None]) -> Any:
-        @pytest.mark.parametrize("bug", ["no bug", *(pytest.param(name, marks=pytest.mark.slow) for name in names)])
+        @pytest.mark.parametrize("bug", ["no bug", *(pytest.param(name, marks=pytest.mark.mutation) for name in names)])
         def test(bug: str) -> None:
             if bug == "no bug":
                 scenario()

@@ -160,7 +160,7 @@ MUTATIONS: dict[str, tuple[type, str, Any]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.mutation
 @pytest.mark.parametrize("mutation", MUTATIONS)
 def test_the_scenarios_above_detect_each_omitted_rule(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch, mutation: str
