@@ -209,7 +209,7 @@ def check(ports: list[int], redis_port: int | None, protocol: int, kind: str, ca
         assert_same_results(cases, three_shards, redis, ignore=("events", "encodings", "hits and misses"))
 
 
-@pytest.mark.ci_cases(8)
+@pytest.mark.ci_cases(4)
 @pytest.mark.parametrize("protocol", [2, 3], ids=["RESP2", "RESP3"])
 @pytest.mark.parametrize("kind", CALLS)
 def test_results_do_not_depend_on_shards(redis_port: int, ports: list[int], kind: str, protocol: int) -> None:

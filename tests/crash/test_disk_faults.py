@@ -68,7 +68,7 @@ def write_of_the_data(injector: Injector) -> None:
     injector.fail_writes("shard-", errno.EIO)
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("fails", [sync_of_the_journal, write_of_the_journal, write_of_the_data])
 def test_a_disk_failure_stops_the_node_and_loses_nothing(faulty: Faulty, fails: Callable[[Injector], None]) -> None:
     """The failed operation is never retried or acknowledged. After a restart the node reads the real disk state."""

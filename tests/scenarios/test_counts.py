@@ -15,6 +15,7 @@ from tests.bench.wire import ServerError
 from tests.sim.cluster import Sim
 
 
+@pytest.mark.campaign
 @pytest.mark.slow
 def test_counts_repeat_across_processes():
     command = [sys.executable, "-m", "tests.bench", "counts", "--only", "incr", "--nodes", "3", "--clients", "2"]

@@ -75,6 +75,7 @@ def test_a_transaction_changes_definitions_on_all_shards() -> None:
         assert "no such index" in str(failed)
 
 
+@pytest.mark.campaign
 @pytest.mark.slow
 def test_an_added_shard_gets_definitions_that_change_during_its_migration() -> None:
     with Sim(nodes=3, shards=3) as sim:

@@ -298,6 +298,7 @@ def test_the_log_is_searched_again_in_a_new_term():
         wait_intact(sim)
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_only_the_commands_that_need_a_lost_key_fail(nodes):
