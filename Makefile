@@ -48,7 +48,7 @@ SUITES := $(ALL:tests/%=test-%)
 # The smoke tests are the quick tests in these paths. `make test` must take under four minutes in a fresh clone.
 UNIT := $(subst /__init__.py,,$(wildcard tests/unit/*/__init__.py tests/unit/test_*.py))
 SMOKE := $(addprefix tests/,integration/test_leader_kill.py scenarios/test_sim.py contract/test_engine.py \
-	contract/test_batched_commands.py) $(filter-out %/search %/harness,$(UNIT))
+	contract/test_batched_commands.py) $(filter-out %/search %/harness %/keyspace %/documents %/admin %/node %/peers,$(UNIT))
 
 # Each job of .github/workflows/ci.yml sets its own.
 CI_TARGETS := test test-rest test-rocksdb
