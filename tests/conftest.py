@@ -20,6 +20,7 @@ from structlog._config import BoundLoggerLazyProxy
 from xdist.remote import Producer
 
 from tests.support.file_times import FileTimes
+from tests.support.fork_server import FORK_SERVERS
 from tests.support.scheduling import MixedScheduling
 from tests.support.variants import mark_variants
 
@@ -61,6 +62,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def pytest_sessionstart() -> None:
     gc.set_threshold(*LARGE_GC_THRESHOLD)
+
+
+def pytest_sessionfinish() -> None:
+    FORK_SERVERS.close()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> None:
+    """Lets the tests of CI fork their nodes. Campaigns have the time to start them as users do."""
+    FORK_SERVERS.is_enabled = sys.platform == "linux" and not item.get_closest_marker("campaign")
 
 
 def pytest_collection_finish() -> None:

@@ -31,6 +31,7 @@ from respkv.cli import cluster as cluster_command
 from respkv.keyspace.hash_slot import slot_of
 from respkv.tunables import DEFAULT_TUNABLES, TUNABLES_VARIABLE, Tunables
 from tests.support.engines import ENGINE
+from tests.support.fork_server import FORK_SERVERS
 
 POLL_S = 0.02
 POLL_MAX_S = 0.2
@@ -129,7 +130,7 @@ class NodeProcess:
 
     A test may set these attributes before a start. `arguments` are those of `respkv server`. `prefix` is prepended to
     the command line, to run the node through a wrapper. `launcher` is the module to run. `variables` are added to the
-    environment, and so are `options` and `tunables`.
+    environment, and so are `options` and `tunables`. A node with a prefix, launcher or variables is never forked.
     """
 
     def __init__(
@@ -154,18 +155,19 @@ class NodeProcess:
     def start(self, *, founds_cluster: bool = False) -> None:
         """Starts the node without waiting for it to accept connections."""
         assert not self.running
-        server = [sys.executable, "-m", self.launcher, "server", *self.arguments]
+        arguments = ["server", *self.arguments]
         tunables = with_defaults(self.tunables, _FOUNDING if founds_cluster else {})
         if self.host != "127.0.0.1":
-            server += ["--protected-mode", "no"]
+            arguments += ["--protected-mode", "no"]
+        variables = environment(self.options, tunables) | self.variables
+        self.log_file.touch()
+        if FORK_SERVERS.can_fork() and not self.prefix and not self.variables and self.launcher == "respkv":
+            self.process = FORK_SERVERS.fork(arguments, variables, self.log_file)
+            return
+        command = [*self.prefix, sys.executable, "-m", self.launcher, *arguments]
         with self.log_file.open("ab") as log:
             self.process = subprocess.Popen(
-                [*self.prefix, *server],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                cwd=ROOT,
-                env=environment(self.options, tunables) | self.variables,
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT, env=variables
             )
 
     @property
