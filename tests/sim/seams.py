@@ -34,7 +34,6 @@ from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches
 from respkv.shard.pipeline.proposer import Proposer
 from respkv.shard.pipeline.reads import Read, ReadResult, Reads
 from respkv.shard.replica import replica as replica_module
-from respkv.shard.replica.replacement import able_successors
 from respkv.shard.state import machine as machine_module
 from respkv.shard.state.script_calls import Script
 from respkv.storage.bitcask import bitcask as bitcask_module
@@ -43,7 +42,7 @@ from respkv.storage.bitcask import maintenance as cask_maintenance_module
 from respkv.storage.bitcask.table import walk
 from respkv.storage.errors import Damaged
 from tests.sim import rocksdb_engine
-from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S, Cause
+from tests.sim.checks.intact_copies import lacks_intact_copy
 from tests.support.damage import read_errors
 
 if TYPE_CHECKING:
@@ -156,24 +155,6 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
 
         __hash__ = ShardLog.__hash__
 
-    class SimRead(Read):
-        """A read that records each shard's highest applied index, on any node, at the time it arrived."""
-
-        __slots__ = ("seen",)
-
-        def __init__(self, *args: Any) -> None:
-            super().__init__(*args)
-            self.seen = dict(world.invariants.applied_max)
-
-    def answer(self: Reads, read: SimRead, machine: Any) -> ReadResult:
-        applied = max(self._leadership._group.applied, machine.applied)  # an entry's reply may trigger another read
-        # A shard's only voter leads before a peer can refuse its directory, and then answers its own readiness probe.
-        if read.sender != "" or not _is_misplaced(world, machine):
-            world.invariants.read_served(self._leadership.shard, applied, read.seen)
-        return answer_read(self, read, machine)
-
-    answer_read = Reads._answer
-
     def call(self: Script, words: list[bytes]) -> Any:
         """Suspends scripts at their calls instead of in Lua's hook, whose checks depend on the real clock."""
         check_script(self)
@@ -197,8 +178,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     seams: list[tuple[Any, str, Any]] = [
         (journal_module, "ShardLog", SimLog),
         (replica_module, "Machine", _machine_class(world)),
-        (reads_module, "Read", SimRead),
-        (Reads, "_answer", answer),
+        *_stale_read_seams(world),
         (Proposer, "_skip_entry", _checking_unlogged(world, Proposer._skip_entry)),
         *_failed_batch_seams(world),
         *_corruption_seams(world),
@@ -220,6 +200,29 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     if not world.parameters.is_scenario:
         seams += [(Script, "check", lambda self: None), (Script, "call", call)]
     return seams
+
+
+def _stale_read_seams(world: World) -> list[tuple[Any, str, Any]]:
+    """Returns the patches that fail a run in which a read misses an entry that was applied before it arrived."""
+
+    class SimRead(Read):
+        """A read that records each shard's highest applied index, on any node, at the time it arrived."""
+
+        __slots__ = ("seen",)
+
+        def __init__(self, *args: Any) -> None:
+            super().__init__(*args)
+            self.seen = dict(world.invariants.applied_max)
+
+    def answer(self: Reads, read: SimRead, machine: Any) -> ReadResult:
+        applied = max(self._leadership._group.applied, machine.applied)  # an entry's reply may trigger another read
+        # A shard's only voter leads before a peer can refuse its directory, and then answers its own readiness probe.
+        if read.sender != "" or not _is_misplaced(world, machine):
+            world.invariants.read_served(self._leadership.shard, applied, read.seen)
+        return answer_read(self, read, machine)
+
+    answer_read = Reads._answer
+    return [(reads_module, "Read", SimRead), (Reads, "_answer", answer)]
 
 
 def _read_order_seams(world: World) -> list[tuple[Any, str, Any]]:
@@ -251,31 +254,9 @@ def _read_order_seams(world: World) -> list[tuple[Any, str, Any]]:
 def _corruption_seams(world: World) -> list[tuple[Any, str, Any]]:
     """Returns the patch that notes when a command fails on corruption that no available replica could repair."""
 
-    def is_unavailable(name: str, leader: str) -> bool:
-        """Returns whether a fault explains why `leader` does not count on `name`. Its own corruption does not."""
-        recently = world.now - FAULT_MARGIN_S, world.now
-        causes = (name, ANY_CAUSE), (leader, ~Cause.DISK_FAULT)
-        return any(world.excuses.overlaps(cause & ~Cause.LEADER_CHANGE, *recently, node) for node, cause in causes)
-
-    def lacks_intact_copy(handle: ShardHandle, key: bytes | None) -> bool:
-        parameters, group = world.parameters, handle.group
-        if not handle.leads:
-            return parameters.corrupts and len(world.cluster_map.placement[handle.shard]) == 1
-        # A follower cannot take over if it has halted, or if it needs a snapshot.
-        replicas, successors = world.replicas_of(handle.shard), able_successors(group)
-        lagging = {each.group.id for each in replicas if each.group.log.last_index < group.log.base_index}
-        for name in group.other_voters:
-            is_hit = parameters.corrupts and world.corruption.has_hit(name, handle.shard, key)
-            if not is_hit and (name in successors or not (name in lagging or is_unavailable(name, group.id))):
-                return False
-        if parameters.corrupts:
-            return True
-        reached = {name for name in group.other_voters if group.is_connected(name) and group.is_responsive(name)}
-        return parameters.fills_disks or parameters.degrades or (bool(reached) and reached <= lagging)
-
     def has_intact_copy(self: ShardHandle, corruption: Damaged) -> bool:
         waits = ask(self, corruption)
-        if not waits and lacks_intact_copy(self, corruption.key):
+        if not waits and lacks_intact_copy(world, self, corruption.key):
             world.lacked_intact_copy_at = world.now
         return waits
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.sim import __main__ as command_line
-from tests.sim.checks import final_checks, list_check
+from tests.sim.checks import final_checks, intact_copies, list_check
 from tests.sim.checks.excuses import Cause, Excuses
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import check
@@ -154,6 +154,26 @@ def test_a_corruption_error_needs_a_leader_without_an_intact_copy_at_that_time(w
     client._complete(op("GET k", 4), Exception(CORRUPT_VALUE))
     with pytest.raises(Broken, match="an intact replica"):
         client._complete(op("GET k", 6), Exception(CORRUPT_VALUE))
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_excused"),
+    [
+        ((Cause.PAUSE, "c"), True),
+        ((Cause.SILENT_CUT, "a"), True),
+        ((Cause.PAUSE, "b"), False),
+        ((Cause.DISK_FAULT, "a"), False),
+        ((Cause.LEADER_CHANGE, "c"), False),
+    ],
+)
+def test_a_leader_may_disregard_an_intact_copy_only_during_a_fault(world, monkeypatch, fault, is_excused):
+    """Node `a` leads, and only `c` has the key."""
+    monkeypatch.setattr(intact_copies, "able_successors", lambda _group: [])
+    handle = SimpleNamespace(leads=True, shard=0, group=SimpleNamespace(id="a", other_voters="bc"))
+    world.corruption.flips.append(Flip(world.nodes["b"], 0, "file", 0, 0, frozenset({(0, b"k")})))
+    cause, node = fault
+    world.excuses.note(cause, world.now, node)
+    assert intact_copies.lacks_intact_copy(world, handle, b"k") == is_excused
 
 
 def test_a_replica_lacks_only_the_keys_that_were_corrupted_on_it(world):
