@@ -40,6 +40,8 @@ LOSS = NEW_SOURCE | Cause.CLOSED_LINK | Cause.SILENT_CUT
 INTERRUPTION = SILENCE | LOSS
 """They may be late or lost."""
 ANY_CAUSE = ~Cause(0)
+ANY_FAULT = ~Cause.LEADER_CHANGE
+"""The simulation has injected it. Nodes also change leaders on their own, which must make no request time out."""
 
 
 class Excuses:

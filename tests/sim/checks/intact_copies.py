@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.replacement import able_successors
-from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S, Cause
+from tests.sim.checks.excuses import ANY_FAULT, FAULT_MARGIN_S, Cause
 from tests.sim.world import World
 
 
@@ -29,5 +29,5 @@ def lacks_intact_copy(world: World, handle: ShardHandle, key: bytes | None) -> b
 def _is_unavailable(world: World, name: str, leader: str) -> bool:
     """Returns whether a fault explains why `leader` does not count on `name`. Its own corruption does not."""
     recently = world.now - FAULT_MARGIN_S, world.now
-    causes = (name, ANY_CAUSE), (leader, ~Cause.DISK_FAULT)
-    return any(world.excuses.overlaps(cause & ~Cause.LEADER_CHANGE, *recently, node) for node, cause in causes)
+    causes = (name, ANY_FAULT), (leader, ANY_FAULT & ~Cause.DISK_FAULT)
+    return any(world.excuses.overlaps(cause, *recently, node) for node, cause in causes)

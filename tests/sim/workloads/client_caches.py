@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from respkv.tunables import DEFAULT_TUNABLES
-from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S, IN_FLIGHT_S, INTERRUPTION
+from tests.sim.checks.excuses import ANY_FAULT, FAULT_MARGIN_S, IN_FLIGHT_S, INTERRUPTION
 from tests.sim.checks.invariants import Broken
 from tests.sim.workloads.client_tasks import (
     SLOTS_USED,
@@ -128,7 +128,7 @@ class CachingWriter(_TrackingClient):
         """Ends the connection if a fault may have made the last reply give up waiting for a shard."""
         world = self.world
         is_slow = world.now - sent_at >= 0.9 * timeout_s  # the node's clock may drift
-        if is_slow and world.excuses.grant_during("slow reply", ANY_CAUSE, sent_at - FAULT_MARGIN_S, world.now):
+        if is_slow and world.excuses.grant_during("slow reply", ANY_FAULT, sent_at - FAULT_MARGIN_S, world.now):
             raise Disconnected
 
     def _may_have_missed_changes(self, sent_at: float) -> bool:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S, IN_FLIGHT_S, SILENCE
+from tests.sim.checks.excuses import ANY_FAULT, FAULT_MARGIN_S, IN_FLIGHT_S, SILENCE
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import Outcome
 from tests.sim.workloads.client_tasks import SLOTS_USED, ClientTask, Command, Steps, key_in, outcome_of, words
@@ -106,7 +106,7 @@ class Session:
             return False  # plain PUBLISH commands share one link, however slow it is
         grant = partial(self._excuses.grant_during, "message out of order")
         if request.is_overdue:
-            return grant(ANY_CAUSE, request.sent_at - FAULT_MARGIN_S, request.replied_at)
+            return grant(ANY_FAULT, request.sent_at - FAULT_MARGIN_S, request.replied_at)
         return grant(SILENCE, request.sent_at - IN_FLIGHT_S, request.replied_at, node)
 
     def _check_value(self, read: Read, key: bytes, numbers: list[int]) -> Iterator[str]:

@@ -91,6 +91,7 @@ def test_an_abandoned_pop_may_only_pop_once_and_push_back(lists, is_valid):
     [
         (True, (Cause.DISK_FAULT, 10, "b"), True),
         (True, (Cause.DISK_FAULT, 1, "b"), False),
+        (True, (Cause.LEADER_CHANGE, 10, "b"), False),
         (False, (Cause.PAUSE, 10, "a"), True),
         (False, (Cause.PAUSE, 10, "b"), False),
         (False, (Cause.PAUSE, 12, "a"), False),
@@ -106,11 +107,17 @@ def test_only_an_overlapping_fault_excuses_a_late_message(world, is_overdue, fau
 
 
 @pytest.mark.parametrize(
-    ("delay_s", "invalidated", "fault_at", "error"),
-    [(3, [b"k"], 11, Disconnected), (3, [b"k"], 1, Broken), (0, None, 10, None), (0, None, 1, Broken)],
+    ("delay_s", "invalidated", "fault", "error"),
+    [
+        (3, [b"k"], (Cause.PAUSE, 11), Disconnected),
+        (3, [b"k"], (Cause.PAUSE, 1), Broken),
+        (3, [b"k"], (Cause.LEADER_CHANGE, 11), Broken),
+        (0, None, (Cause.PAUSE, 10), None),
+        (0, None, (Cause.PAUSE, 1), Broken),
+    ],
 )
-def test_only_a_fault_excuses_a_slow_reply_or_a_late_full_invalidation(world, delay_s, invalidated, fault_at, error):
-    world.excuses.note(Cause.PAUSE, fault_at, "a")
+def test_only_a_fault_excuses_a_slow_reply_or_a_late_full_invalidation(world, delay_s, invalidated, fault, error):
+    world.excuses.note(*fault, "a")
     writer = CachingWriter(world, "writer", CachedKeys())
     writer.socket = SimpleNamespace(node=world.nodes["a"], sendall=len)
     writer.rng = SimpleNamespace(choice=lambda options: options[-1])  # pipelines a command
