@@ -41,7 +41,7 @@ INTERRUPTION = SILENCE | LOSS
 """They may be late or lost."""
 ANY_CAUSE = ~Cause(0)
 ANY_FAULT = ~Cause.LEADER_CHANGE
-"""The simulation has injected it. Nodes also change leaders on their own, which must make no request time out."""
+"""An injected fault, or a change by the operator. Leaders also change without either."""
 
 
 class Excuses:
