@@ -70,7 +70,7 @@ def pytest_sessionfinish() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> None:
-    """Lets the tests of CI fork their nodes. Campaigns have the time to start them as users do."""
+    """Lets a test and its new fixtures fork their nodes. Campaigns have the time to start them as programs."""
     FORK_SERVERS.is_enabled = sys.platform == "linux" and not item.get_closest_marker("campaign")
 
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import NodeProcess, free_ports, wait_until
+from respkv.cli.process import running_pid
+from tests.support.cluster import START_S, NodeProcess, free_ports, wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks nodes")
 
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux fork
 @pytest.mark.parametrize("is_forked", [True, False])
 def test_a_node_has_its_own_settings_log_and_exit_status(is_forked, tmp_path, monkeypatch):
     if not is_forked:
-        monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path))  # only a new interpreter reads it
     node = NodeProcess(tmp_path, "n1", free_ports(1), {"MAXCLIENTS": "77"})
     node.arguments = ["--dir", str(tmp_path / "data"), "--port", str(node.port)]
     node.start()
@@ -24,6 +25,7 @@ def test_a_node_has_its_own_settings_log_and_exit_status(is_forked, tmp_path, mo
         assert wait_until(lambda: node.call("CONFIG", "GET", "maxclients")) == [b"maxclients", b"77"]
         assert f"process_id:{node.pid}\r\n".encode() in node.call("INFO", "server")
         assert ("support.fork_server" in Path(f"/proc/{node.pid}/cmdline").read_text()) == is_forked
+        assert running_pid(tmp_path / "data") == node.pid
         node.freeze()
     finally:
         node.kill()
@@ -31,5 +33,5 @@ def test_a_node_has_its_own_settings_log_and_exit_status(is_forked, tmp_path, mo
 
     node.options["MAXCLIENTS"] = "many"
     node.start()
-    assert node.process.wait() == 2
+    assert node.process.wait(START_S) == 2
     assert "RESPKV_MAXCLIENTS" in node.log().splitlines()[-1]

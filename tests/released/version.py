@@ -170,7 +170,7 @@ class Program:
     def run(self, node: NodeProcess) -> None:
         """Makes `node` run this program from its next start on."""
         node.prefix = [] if self == CURRENT else ["env", f"--chdir={self.root}"]
-        node.variables = {} if self == CURRENT else self.variables
+        node.variables = {} if self == CURRENT else self.variables  # variables would prevent forking
 
 
 CURRENT = Program(ROOT)

@@ -130,7 +130,7 @@ class NodeProcess:
 
     A test may set these attributes before a start. `arguments` are those of `respkv server`. `prefix` is prepended to
     the command line, to run the node through a wrapper. `launcher` is the module to run. `variables` are added to the
-    environment, and so are `options` and `tunables`. A node with a prefix, launcher or variables is never forked.
+    environment, and so are `options` and `tunables`. A prefix, variables or another launcher prevent forking.
     """
 
     def __init__(
@@ -159,15 +159,14 @@ class NodeProcess:
         tunables = with_defaults(self.tunables, _FOUNDING if founds_cluster else {})
         if self.host != "127.0.0.1":
             arguments += ["--protected-mode", "no"]
-        variables = environment(self.options, tunables) | self.variables
-        self.log_file.touch()
+        env = environment(self.options, tunables) | self.variables
         if FORK_SERVERS.can_fork() and not self.prefix and not self.variables and self.launcher == "respkv":
-            self.process = FORK_SERVERS.fork(arguments, variables, self.log_file)
+            self.process = FORK_SERVERS.fork(arguments, env, self.log_file)
             return
         command = [*self.prefix, sys.executable, "-m", self.launcher, *arguments]
         with self.log_file.open("ab") as log:
             self.process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT, env=variables
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT, env=env
             )
 
     @property

@@ -1,31 +1,31 @@
 """Starts nodes by forking a process that has imported their modules, which is most of the cost of a start.
 
-A forked node is a child of the test's process and runs `respkv.__main__`. It has the resource limits and the hash seed
-of its fork server, and /proc shows the fork server's command line. `tests/conftest.py` decides which tests fork nodes.
+A forked node is a child of the test's process and runs `respkv.__main__`. It has the resource limits, umask, locale,
+hash seed and /proc command line of its fork server. `tests/conftest.py` decides which tests fork nodes.
 """
 
 from __future__ import annotations
 
 import ctypes
 import gc
-import itertools
 import json
 import os
 import runpy
 import subprocess
 import sys
 import threading
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from pathlib import Path
 
 _PR_SET_CHILD_SUBREAPER = 36
-_SERVERS = 5  # used in turn, so that the hash seeds of nodes differ, also across a restart
+_SERVERS = 5  # used in turn, so that the nodes of a cluster usually have different hash seeds
 
 
 class _Adopted(subprocess.Popen[bytes]):
-    """Controls a child process that is already running."""
+    """Controls a child process that is already running. It overrides private members so that nothing is spawned."""
 
     def __init__(self, pid: int, arguments: Sequence[str]) -> None:
         super().__init__(arguments)
@@ -52,12 +52,12 @@ class ForkServers:
         self.is_enabled = False
         self._environment = dict(os.environ)  # before a test changes it
         self._started = ExitStack()
-        self._servers = itertools.cycle(self._start_server() for _ in range(_SERVERS))
+        self._idle: deque[subprocess.Popen[str]] = deque()
         self._lock = threading.Lock()
 
     def _start_server(self) -> subprocess.Popen[str]:
         server = subprocess.Popen(
-            [sys.executable, "-m", __name__],
+            [sys.executable, "-m", __name__, "respkv"],  # `running_pid` recognizes a node by this word
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -73,11 +73,13 @@ class ForkServers:
 
     def fork(self, arguments: Sequence[str], environment: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
         """Runs `python -m respkv ARGUMENTS`, and appends its output to `log`."""
+        log.touch()  # the test may read it before the node has opened it
         with self._lock, _adopting_orphans():
-            server = next(self._servers)
+            server = self._idle.popleft() if len(self._idle) == _SERVERS else self._start_server()
             print(json.dumps([arguments, environment, log], default=os.fspath), file=server.stdin, flush=True)
             pid = server.stdout.readline()
             assert server.stdout.readline() == "adopted\n", "the fork server has ended"
+            self._idle.append(server)  # not after an exception, which may leave a reply unread
         return _Adopted(int(pid), arguments)
 
     def close(self) -> None:
@@ -88,7 +90,7 @@ FORK_SERVERS = ForkServers()
 
 
 def _fork_for_each_request() -> str:
-    """Returns only in a forked process, with its request. The process in between exits, so the test adopts it."""
+    """Forks twice for each request, so that the test's process adopts the node. Returns only in a node."""
     for request in sys.stdin:
         if os.fork() == 0:
             if (pid := os.fork()) == 0:
