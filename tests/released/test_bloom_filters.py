@@ -14,7 +14,7 @@ from tests.support.cluster import STABLE_LEADERS, START_S, NodeProcess
 
 pytestmark = pytest.mark.parametrize("version", VERSION_4_PEERS, ids=str)
 
-REMEDY = "needs cluster version 5.* `respkv change upgrade"
+REMEDY = "needs cluster version 5.* `.*respkv change upgrade"  # tools add their path if it is not in PATH
 
 
 def test_a_mixed_cluster_refuses_filters_and_shares_its_users(
