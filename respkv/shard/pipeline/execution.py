@@ -155,7 +155,8 @@ class Execution:
         now = group.clock.now()
         if group.is_replicated and group.lease_until <= now:
             group.confirm()
-            while group.confirmed < now:
+            # An earlier heartbeat may renew the lease first, and acknowledgements do not wake a leader that has one.
+            while group.confirmed < now and group.lease_until <= now:
                 self._enter(State.CONFIRMING)
                 self._machine.suspender.wait()
 

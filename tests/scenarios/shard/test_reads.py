@@ -41,12 +41,13 @@ def test_a_read_is_served_immediately_with_the_lease_and_after_a_quorum_check_wi
         assert client.outcome(within_s=0.02) == 0
 
 
-def test_an_ack_sent_before_the_read_does_not_confirm_leadership():
+@pytest.mark.parametrize("command", ["STRLEN log", "DEL log"], ids=["read", "unlogged batch"])
+def test_an_ack_sent_before_the_read_does_not_confirm_leadership(command):
     with Sim(read_mode="readindex") as sim:
         earlier = sim.hold(ACK)
         sim.run_until(lambda: len(earlier.messages) >= 2)
         later = sim.hold(APPEND)
-        client = sim.send("a", "STRLEN log")
+        client = sim.send("a", command)
         sim.run(0.01)
         earlier.release()
         assert not client.socket.wait(0.02)

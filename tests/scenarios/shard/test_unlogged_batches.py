@@ -8,6 +8,7 @@ import pytest
 
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.peers.messages import Greeting
+from respkv.raft.messages import ACK, APPEND
 from respkv.shard.pipeline.unlogged import KEPT_PER_NODE_MAX
 from respkv.shard.protocol.messages import FORWARDED
 from respkv.tunables import Tunables
@@ -106,6 +107,21 @@ def test_a_deposed_leader_does_not_answer():
                 assert deposed.leader
             sim.heal()
             assert client.replies(2) == [b"OK", b"job"]
+
+
+@pytest.mark.parametrize("command", ["RPOP jobs", "GET key"])
+@pytest.mark.parametrize("through", ["a", "b"])
+def test_a_lease_that_is_renewed_before_the_confirmation_ends_the_wait(sim, through, command):
+    """With a lease, the acknowledgement that confirms the leader does not wake the shard."""
+    earlier = sim.hold(ACK, targets="a")
+    sim.run_until(lambda: not sim.handle("a").leadership.has_lease)
+    later = sim.hold(APPEND)
+    client = sim.send(through, command)
+    assert not client.socket.wait(0.02)
+    earlier.release()
+    sim.run(0.01)
+    later.release()
+    assert client.outcome(within_s=0.02) is None
 
 
 @finds("unlogged_replies_forgotten")
