@@ -105,7 +105,12 @@ class Elections:
 
     @property
     def _is_timeout_extended(self) -> bool:
-        return any(term == self._core.term and self._core.now() < until for term, until in self._extensions.values())
+        """A former leader ignores its followers, which may keep asking until a new leader is elected."""
+        core = self._core
+        return any(
+            term == core.term and core.now() < until and (core.leader or name == core.leader_id)
+            for name, (term, until) in self._extensions.items()
+        )
 
     @property
     def is_deferred(self) -> bool:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from respkv.raft.messages import ACK, EXTEND_TIMEOUT
+from respkv.raft.messages import ACK, EXTEND_TIMEOUT, PREVOTE
 from respkv.resp.encoder import encode_commands
 from respkv.server.limits import stalls
 from respkv.shard.protocol.messages import READ_DONE
@@ -236,3 +236,18 @@ def test_an_announced_stall_does_not_delay_the_election_after_its_leader_has_ste
         silence.discard()
         sim.run(2)
         assert any(sim.replica(name).group.readable for name in "abc")
+
+
+def test_a_follower_that_announces_stalls_does_not_keep_its_former_leader_from_an_election(sim):
+    """With `c` down, shard 0 needs the vote of `a`, which `b` still takes for its leader."""
+    slow_scripts(sim)
+    sim.kill("c")
+    silence = sim.hold(ACK, targets="a")
+    sim.run_until(lambda: not sim.replica("a").group.leader)
+    campaigns = sim.hold(PREVOTE)
+    silence.discard()
+    sim.send("b", ["EVAL", ENDLESS, 1, sim.keys_of_shard(1)[0]])
+    sim.run(0.2)
+    campaigns.discard()
+    assert sim.call("a", ["SET", sim.keys_of_shard(0)[0], "v"]) == b"OK"
+    assert sim.call("a", "SCRIPT KILL") == b"OK"
