@@ -28,6 +28,12 @@ class InlineThread:
         self.join = lambda: None
 
 
+def _wait_for_threads(store: Database) -> None:
+    """A flush or compaction may return while its thread is still deleting obsolete files."""
+    while store.statistic("num-running-flushes") or store.statistic("num-running-compactions"):
+        os.sched_yield()
+
+
 def seams(seeded_os: Any) -> list[tuple[Any, str, Any]]:
     """Returns the patches with which compactions happen at moments that depend only on the seed."""
 
@@ -37,8 +43,13 @@ def seams(seeded_os: Any) -> list[tuple[Any, str, Any]]:
 
     def flush(self: Database, *, wait: bool = True) -> None:
         flush_memtable(self)
+        _wait_for_threads(self)
         if self.compacts and sum(file.level == 0 for file in self.table_files()) >= LEVEL_ZERO_FILES_MAX:
             self.compact(None, None)
+
+    def compact(self: Database, first: bytes | None, last: bytes | None) -> None:
+        compact_range(self, first, last)
+        _wait_for_threads(self)
 
     def cursor(self: Database, *args: Any, **options: Any) -> Cursor:
         opened = open_cursor(self, *args, **options)
@@ -56,10 +67,11 @@ def seams(seeded_os: Any) -> list[tuple[Any, str, Any]]:
         return made
 
     initialize, flush_memtable, open_cursor = Database.__init__, Database.flush, Database.cursor
-    make_options, open_view = database._options, Database.view
+    make_options, open_view, compact_range = database._options, Database.view, Database.compact
     return [
         (Database, "__init__", init),
         (Database, "flush", flush),
+        (Database, "compact", compact),
         (Database, "cursor", cursor),
         (Database, "view", view),
         (Database, "enable_compactions", lambda self: setattr(self, "compacts", True)),
