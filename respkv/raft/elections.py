@@ -7,7 +7,7 @@ only exception is an election that the leader requested after giving up its leas
 
 A leader that expects to be silent for longer than the election timeout asks for an extension (`EXTEND_TIMEOUT`). Its
 followers do not campaign during the extension as long as their links to it stay up. A follower may ask its leader for
-one too, which then does not step down.
+one too, which then counts it as responsive.
 
 Only a voter campaigns, and it counts only the votes of the voters in its latest configuration. A replica votes for any
 node that asks, whatever its own configuration says, because the candidate's may be newer (thesis, 4.1). A
@@ -104,13 +104,21 @@ class Elections:
         self._extensions.pop(name, None)
 
     @property
-    def _is_timeout_extended(self) -> bool:
-        """A former leader ignores its followers, which may keep asking until a new leader is elected."""
+    def extended_for(self) -> list[str]:
+        """The peers whose extension is in effect.
+
+        A replica that does not lead honors only its leader's: its former followers keep asking until the next election.
+        """
         core = self._core
-        return any(
-            term == core.term and core.now() < until and (core.leader or name == core.leader_id)
+        return [
+            name
             for name, (term, until) in self._extensions.items()
-        )
+            if term == core.term and core.now() < until and (core.leader or name == core.leader_id)
+        ]
+
+    @property
+    def _is_timeout_extended(self) -> bool:
+        return bool(self._extensions and self.extended_for)
 
     @property
     def is_deferred(self) -> bool:

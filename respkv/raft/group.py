@@ -465,6 +465,9 @@ class Group:
             self.elections.tick(now)
             return
         if self.core.nodes:
+            for name in self.elections.extended_for:
+                if name in self.core.nodes:
+                    self.core.note_response(name, now)
             self.core.leader_tick()
             self.replicator.tick()
         if self._transfer.expired(now):

@@ -32,7 +32,7 @@ from respkv.raft.timing import Timing
 from respkv.raft.validation import check
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.hooks import ServerHooks
-from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderChangeLog
+from respkv.shard.pipeline.leader_hint import LeaderChangeLog
 from respkv.shard.protocol.validation import check_append
 from respkv.shard.replica.cold_entries import ColdEntries
 from respkv.shard.replica.context import ReplicaContext
@@ -391,8 +391,6 @@ class Replica:
         self.machine.tick()
         self.indexing.start()
         self.index_files.tick()
-        if self.group.leader and self.group.elections.is_deferred:  # a follower has announced a stall
-            self.group.core.discount_stall(ELECTION_EXTENSION_S)
         self.group.tick()
         self.voter_recovery.tick()
         self.membership.tick()

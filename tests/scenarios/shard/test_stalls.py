@@ -238,8 +238,8 @@ def test_an_announced_stall_does_not_delay_the_election_after_its_leader_has_ste
         assert any(sim.replica(name).group.readable for name in "abc")
 
 
-def test_a_follower_that_announces_stalls_does_not_keep_its_former_leader_from_an_election(sim):
-    """With `c` down, shard 0 needs the vote of `a`, which `b` still takes for its leader."""
+def test_a_follower_that_announces_stalls_does_not_block_an_election(sim):
+    """With `c` down, shard 0 needs the vote of `a`, which `b` still considers its leader."""
     slow_scripts(sim)
     sim.kill("c")
     silence = sim.hold(ACK, targets="a")
@@ -251,3 +251,11 @@ def test_a_follower_that_announces_stalls_does_not_keep_its_former_leader_from_a
     campaigns.discard()
     assert sim.call("a", ["SET", sim.keys_of_shard(0)[0], "v"]) == b"OK"
     assert sim.call("a", "SCRIPT KILL") == b"OK"
+
+
+def test_the_announcement_of_one_follower_does_not_excuse_the_silence_of_the_others():
+    with Sim(nodes=5, replicas=5) as sim:
+        sim.act("b", sim["b"].server.stalls.announce)
+        sim.kill("cde")
+        sim.run(STALL_S)
+        assert not sim.replica("a").group.leader
