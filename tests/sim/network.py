@@ -1,6 +1,6 @@
 """The simulated network: one ordered link per pair of nodes, which can be cut and healed.
 
-Raft messages can also be dropped, duplicated, reordered, or replayed however old they are.
+Raft messages can also be dropped, duplicated, reordered, or replayed however old they are (but see `end_replays`).
 
 On a *slow link*, a large response takes seconds. As on a real link, it holds back the later messages of its shard,
 except for Raft's.
@@ -130,7 +130,20 @@ class Network:
             history = self._history[target, link]
             history.append(payload)
             for _ in range(int(self.again + rng.random())):
-                self._send(arrival, source, target, link, rng.choice(history))
+                if replayed := rng.choice(history):
+                    self._send(arrival, source, target, link, replayed)
+
+    def end_replays(self, source: str, shard: int) -> None:
+        """Stops replaying what an earlier replica of `shard` has sent from `source`, which now has a new one.
+
+        Both have the same incarnation, so a leader relies on the link's order to tell their messages apart.
+        """
+        for (sender, target), link in self.up.items():
+            if sender == source:
+                history = self._history[target, link]
+                for index, payload in enumerate(list(history)):
+                    if payload and decode(payload)[1] == shard:
+                        history[index] = b""  # a removal would change the seed's later choices
 
     def _after_backlog(self, target: str, link: int, message: Any, earliest: float, slow_s: float) -> float:
         """Returns when a message arrives that cannot overtake the large responses of its shard."""

@@ -302,6 +302,8 @@ class World:
         self.corruption.on_event(event)
         if event == "keys_rewritten":
             self.slot_ownership.expect_rewrite(values["shard"])
+        elif event == "replica_created":
+            self.network.end_replays(self.current.name, values["shard"])
         elif event == "map_proposed":
             self.change_step(self.current, event)
         elif event in ROUND_STEPS + RECOVERY_STEPS:
