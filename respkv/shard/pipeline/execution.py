@@ -36,7 +36,7 @@ class State(Enum):
     AWAITS_SLICE = auto()  # its time slice is over, or its next step is a stall
     AWAITS_DISK = auto()  # it needs a fetch
     AWAITS_SHARD = auto()  # it needs a message from another shard of its round, or about its push sequence
-    CONFIRMING = auto()  # its batches are unlogged, and a majority has yet to confirm the leader
+    CONFIRMING = auto()  # its batches are unlogged, and the leader has neither a lease nor a confirmation
 
 
 class _Rules(NamedTuple):
@@ -155,7 +155,7 @@ class Execution:
         now = group.clock.now()
         if group.is_replicated and group.lease_until <= now:
             group.confirm()
-            # An earlier heartbeat may renew the lease first, and acknowledgements do not wake a leader that has one.
+            # An earlier heartbeat may renew the lease first. Later acknowledgements then do not wake the shard.
             while group.confirmed < now and group.lease_until <= now:
                 self._enter(State.CONFIRMING)
                 self._machine.suspender.wait()

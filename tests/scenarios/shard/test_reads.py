@@ -42,7 +42,7 @@ def test_a_read_is_served_immediately_with_the_lease_and_after_a_quorum_check_wi
 
 
 @pytest.mark.parametrize("command", ["STRLEN log", "DEL log"], ids=["read", "unlogged batch"])
-def test_an_ack_sent_before_the_read_does_not_confirm_leadership(command):
+def test_an_ack_sent_before_the_command_does_not_confirm_leadership(command):
     with Sim(read_mode="readindex") as sim:
         earlier = sim.hold(ACK)
         sim.run_until(lambda: len(earlier.messages) >= 2)
