@@ -172,8 +172,11 @@ class Proposer:
         They are stored in the log entry, where the forwarding node finds them in its own replica or by an outcome
         query. Replies that are too large are omitted; that node then waits for the leader's response.
         """
-        return [
-            Origin(batch.origin.node, batch.origin.request, encode_replies(batch.replies, self._tunables))
-            for batch in batches
-            if batch.origin is not None and not (batch.turn_s and _is_repeatable(batch))
-        ]
+        origins = []
+        for batch in batches:
+            if batch.origin is not None and not (batch.turn_s and _is_repeatable(batch)):
+                encoded = encode_replies(batch.replies, self._tunables)
+                if batch.replies and not encoded:
+                    batch.callers[0].on_replies_omitted()
+                origins.append(Origin(batch.origin.node, batch.origin.request, encoded))
+        return origins

@@ -8,7 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from respkv.raft.messages import ACK
+from respkv.raft.messages import ACK, APPEND
+from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.sockets import LATENCY_S, SimWire
 
@@ -180,3 +181,16 @@ def test_the_element_returns_if_the_next_leader_commits_the_pop():
         sim.elect("c")
         sim.run(2)
         assert sim.call("c", "LRANGE jobs 0 -1") == ELEMENTS
+
+
+@pytest.mark.parametrize("through", ["b", "d"], ids=["follower", "no replica"])
+def test_an_element_too_large_for_the_log_returns_although_its_pop_commits_after_the_timeout(through):
+    with Sim(nodes=4, cluster_timeout_ms=1000, tunables=Tunables(entry_replies_bytes_max=100)) as sim:
+        sim.call(through, ["RPUSH", "jobs", bytes(200)])
+        entries = sim.hold(APPEND, where=lambda message: message[-1])
+        assert sim.send(through, "BLPOP jobs 0").outcome() == "TIMEOUT"
+        sim.run(1)
+        entries.discard()
+        sim.run(5)
+        assert sim.call("a", "LRANGE jobs 0 -1") == [bytes(200)]
+        assert not sim.events("undelivered_element")
