@@ -36,7 +36,7 @@ def test_a_standby_follows_through_a_ca_rotation(tmp_path: Path, capsys: pytest.
     own, trusted, archive = tmp_path / "own.pem", tmp_path / "ca.pem", tmp_path / "archive"
     old, new, now = trustme.CA(), trustme.CA(), datetime.now(UTC)
 
-    def install(days: int, *authorities: trustme.CA) -> int:
+    def install(days: float, *authorities: trustme.CA) -> int:
         """Writes a certificate from the first CA, and returns its expiry."""
         expiry = now + timedelta(days)
         issued = authorities[0].issue_cert("127.0.0.1", not_after=expiry)
@@ -59,7 +59,7 @@ def test_a_standby_follows_through_a_ca_rotation(tmp_path: Path, capsys: pytest.
         source.call("SET", "key", value)
         wait_until(lambda: standby.call("GET", "key") == value, "the standby has the write")
 
-    install(4, old)
+    install(3.5, old)
     options = {"TLS_CERT_FILE": str(own), "TLS_CA_CERT_FILE": str(trusted)}
     with (
         stable_cluster(tmp_path / "source", 1, 1, start=False, **options) as first,
