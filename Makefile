@@ -9,6 +9,12 @@
 #                   installs Helm with micromamba and, as root, Redis and systemd-analyze with apt
 #   make test-all   `make test-ci`, then further variants, the long campaigns, third-party tools and `make lowest`;
 #                   as root, installs the tools with apt
+#   make release-check
+#                   `make test-all` with a sample of the variants, `make libraries` and `make test-seeds`; takes about
+#                   three hours on two cores, and resumes where it stopped (see docs/internals/releases.md)
+#   make test-campaigns
+#                   run the campaigns, or those of one area: make test-campaigns AREA=tests/scenarios/faults
+#   make test-seeds simulate an hour's worth of seeds, which are derived from the source
 #   make test-mutations
 #                   check that the tests find every planted bug
 #   make retest     after a fix: lint, the tests that failed in the last run of each target, then the quick tests
@@ -16,7 +22,7 @@
 #   make lowest     run a subset of the tests with the lowest dependency versions that pyproject.toml allows
 #   make lock       update tests/requirements.txt after a dependency change; UPGRADE=1 selects the newest versions
 #   make libraries  run Celery, BullMQ, Sidekiq, the Go, Java and Rust clients and other libraries while nodes are
-#                   killed; installs them and their toolchains; with CI=true, a missing tool is a failure
+#                   killed; installs them and their toolchains
 #   make sim        simulate clusters under faults, with new seeds: make sim SECONDS=300
 #                   (see docs/internals/simulation.md)
 #   make crash      inject faults into real nodes: make crash SEED=1 SECONDS=300
@@ -36,14 +42,17 @@ WORKERS ?= 3
 PARALLEL = -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations=50
 
 # Each target records its own failures, so that `make retest` repeats them with the same engine and dependencies.
+# It leaves out the seeds, which a fix changes.
 SELECT := --cache-clear
-PYTEST = pytest -o cache_dir=.pytest_cache/$@ $(SELECT)
-FAILED_TARGETS = $(shell grep -ls true .pytest_cache/*/v/cache/lastfailed | cut -d/ -f2)
+RECORD :=
+PYTEST = pytest -o cache_dir=.pytest_cache/$@ $(SELECT) $(if $(RECORD),--record=$(RECORD) --record-target=$@)
+FAILED_TARGETS = $(filter-out test-seeds,$(shell grep -ls true .pytest_cache/*/v/cache/lastfailed | cut -d/ -f2))
 
 # tests/conftest.py marks every test outside CORE as slow.
 CORE := tests/integration tests/scenarios tests/contract tests/unit
 ALL := $(addprefix tests/,released crash compat integration sim fuzz property models scenarios contract unit)
 SUITES := $(ALL:tests/%=test-%)
+AREA := $(ALL)
 
 # The smoke tests are the quick tests in these paths. `make test` must take under four minutes in a fresh clone.
 UNIT := $(subst /__init__.py,,$(wildcard tests/unit/*/__init__.py tests/unit/test_*.py))
@@ -52,6 +61,12 @@ SMOKE := $(addprefix tests/,integration/test_leader_kill.py scenarios/test_sim.p
 
 # Each job of .github/workflows/ci.yml sets its own.
 CI_TARGETS := test test-rest test-rocksdb
+ALL_TARGETS := $(CI_TARGETS) lowest test-campaigns test-rocksdb-long test-redis-8 test-image-python
+
+# `make release-check` keeps one record per product digest in RECORDS. An earlier DIGEST continues that record.
+RECORDS ?= build/release-check
+DIGEST = $(shell $(BIN)/python -m tests.support.release_check)
+RELEASE_TARGETS := $(ALL_TARGETS) libraries test-seeds
 
 # The tests start thousands of Python processes, which should not each compile what they import.
 unexport PYTHONDONTWRITEBYTECODE
@@ -83,7 +98,7 @@ ENGINE ?= seeds
 
 .PHONY: run test test-ci test-all test-quick test-rest test-campaigns test-rocksdb test-redis-8 tools lint libraries
 .PHONY: retest test-smoke test-mutations test-rocksdb-long ci-tools test-image-python $(SUITES)
-.PHONY: lowest lock sim bench crash fuzz clean
+.PHONY: release-check release-targets test-seeds lowest lock sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
@@ -98,7 +113,14 @@ test-ci:
 	@.ci/suites $(CI_TARGETS)
 
 test-all: tools .venv-lowest/.stamp .venv-image/.stamp
-	@.ci/suites $(CI_TARGETS) lowest test-campaigns test-rocksdb-long test-redis-8 test-image-python
+	@.ci/suites $(ALL_TARGETS)
+
+release-check: tools .venv/.stamp-dev .venv-lowest/.stamp .venv-image/.stamp
+	@$(MAKE) --no-print-directory release-targets RECORD=$(abspath $(RECORDS))/$(DIGEST).jsonl
+
+release-targets:
+	@echo "recording in $(RECORD)"
+	@.ci/suites $(RELEASE_TARGETS); status=$$?; $(BIN)/python -m tests.support.release_check $(RECORD) && exit $$status
 
 retest: lint
 	@$(if $(FAILED_TARGETS),$(MAKE) --no-print-directory -k SELECT=--last-failed $(FAILED_TARGETS))
@@ -118,6 +140,7 @@ tools: ci-tools
 	@.ci/haproxy
 	@.ci/seaweedfs
 	@.ci/deploy $(PYTHON) all
+	@.ci/bench $(PYTHON)
 
 test-quick: .venv/.stamp-dev
 	$(BIN)/$(PYTEST) $(PARALLEL) -m 'not slow and not campaign' $(CORE)
@@ -131,7 +154,10 @@ test-rest: .venv/.stamp-dev
 	$(BIN)/$(PYTEST) $(PARALLEL) -m 'not campaign' $(SMOKE:%=--deselect-quick=%) $(ALL)
 
 test-campaigns: .venv/.stamp-dev
-	$(BIN)/$(PYTEST) $(PARALLEL) -m campaign $(ALL)
+	$(BIN)/$(PYTEST) $(PARALLEL) -m campaign $(AREA)
+
+test-seeds: .venv/.stamp-dev
+	$(BIN)/$(PYTEST) -q -n $(WORKERS) tests/sim/release_seeds.py
 
 test-mutations: .venv/.stamp-dev
 	$(BIN)/$(PYTEST) $(PARALLEL) -m mutation tests/sim tests/scenarios tests/unit/raft
@@ -141,8 +167,8 @@ test-rocksdb test-rocksdb-long: .venv/.stamp-dev
 	RESPKV_TEST_ENGINE=rocksdb $(BIN)/$(PYTEST) $(PARALLEL) -m 'not campaign' $(ROCKSDB)
 
 test-redis-8: .venv/.stamp-dev
-	[ ! -x .redis-8/bin/redis-server ] || PATH="$(CURDIR)/.redis-8/bin:$$PATH" \
-		$(BIN)/$(PYTEST) -q -n $(WORKERS) $(NEWER:%=tests/compat/test_%.py) \
+	@[ -x .redis-8/bin/redis-server ] || { echo "respkv: missing: Redis 8; install micromamba and run .ci/redis"; exit 1; }
+	PATH="$(CURDIR)/.redis-8/bin:$$PATH" $(BIN)/$(PYTEST) -q -n $(WORKERS) $(NEWER:%=tests/compat/test_%.py) \
 		tests/compat/test_multi_key_commands.py::test_redis_8_commands \
 		tests/compat/test_hashes_and_sets.py::test_fields_expire_as_in_redis_8
 

@@ -21,6 +21,7 @@ from xdist.remote import Producer
 
 from tests.support.file_times import FileTimes
 from tests.support.fork_server import FORK_SERVERS
+from tests.support.release_check import ReleaseCheck
 from tests.support.scheduling import MixedScheduling
 from tests.support.variants import mark_variants
 
@@ -41,11 +42,15 @@ def _suite_of(item: pytest.Item) -> str:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--deselect-quick", action="append", default=[], metavar="PATH", help="keep only its slow tests")
+    parser.addoption("--record", type=Path, help="run as part of `make release-check`, with this record")
+    parser.addoption("--record-target", help="the make target under which the results are recorded")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if path := os.environ.get("TIMES_FILE"):
         config.pluginmanager.register(FileTimes(path))
+    if config.getoption("record"):
+        config.pluginmanager.register(ReleaseCheck(config))
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -1,7 +1,12 @@
-"""The marker `ci_cases(count)`: CI runs `count` of a test's slow cases, and `make test-all` runs the rest."""
+"""The markers that select some of a test's cases.
+
+- `ci_cases(count)`: CI runs `count` of the slow cases, and the rest are campaigns.
+- `release_cases(count)`: `make release-check` runs `count` of the campaigns, and `make test-all` runs them all.
+"""
 
 from __future__ import annotations
 
+import random
 from collections import Counter, defaultdict
 
 import pytest
@@ -22,6 +27,22 @@ def mark_variants(items: list[pytest.Item]) -> None:
         for case in cases:
             if case.callspec.id not in kept:
                 case.add_marker(pytest.mark.campaign)
+
+
+def left_out_of_sample(items: list[pytest.Item], seed: str) -> set[pytest.Item]:
+    """Returns the campaigns that `release_cases` leaves out. Another seed keeps other cases."""
+    tests = defaultdict(list)
+    for item in items:
+        has = item.get_closest_marker
+        if has("release_cases") and has("campaign") and not has("mutation"):
+            tests[item.parent, item.originalname].append(item)
+    left_out = set()
+    for cases in tests.values():
+        (count,) = cases[0].get_closest_marker("release_cases").args
+        random.Random(seed).shuffle(cases)
+        kept = most_diverse([case.callspec.id for case in cases], count)
+        left_out.update(case for case in cases if case.callspec.id not in kept)
+    return left_out
 
 
 def most_diverse(ids: list[str], count: int) -> list[str]:

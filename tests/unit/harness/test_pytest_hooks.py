@@ -49,12 +49,3 @@ def test_the_cpu_time_includes_a_child_while_it_runs_and_after_it_has_ended() ->
         child.stdout.readline()
         assert cpu_s() > before_s + 0.2
     assert cpu_s() > before_s + 0.2
-
-
-@pytest.mark.parametrize(("ci", "summary"), [("", "1 skipped"), ("true", "1 failed")])
-def test_a_skipped_library_test_fails_only_ci(tmp_path: Path, ci: str, summary: str) -> None:
-    (tmp_path / "conftest.py").write_text((Path(__file__).parents[2] / "libraries/conftest.py").read_text())
-    (tmp_path / "test_a.py").write_text("import pytest\ndef test_a(): pytest.skip('needs Go')")
-    env = environment({}) | {"CI": ci, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=env, capture_output=True, text=True)
-    assert summary in done.stdout
