@@ -14,6 +14,9 @@ defaults:
     shell: bash # naming it enables pipefail
 
 jobs:
+  check:
+    uses: ./.github/workflows/release-check.yml
+
   build:
     runs-on: ubuntu-24.04 # includes Docker and Helm
     timeout-minutes: 30
@@ -53,7 +56,7 @@ jobs:
           overwrite: true
 
   publish: # a separate job, so that no dependency of the build runs with write access
-    needs: build
+    needs: [check, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
