@@ -33,7 +33,7 @@ spec:
       containers:
         # No probes: the archiver retries by itself, and the nodes report the age of the backup.
         - name: archiver
-          image: respkv:0.7.0
+          image: respkv:0.8.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -58,4 +58,4 @@ spec:
               memory: 512Mi
             requests:
               cpu: 250m
-# Generated from the Helm chart in conf/chart; checksum a972caf0c847.
+# Generated from the Helm chart in conf/chart; checksum c01910e8a2f9.

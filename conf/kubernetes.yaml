@@ -107,7 +107,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: respkv}
       containers:
         - name: respkv
-          image: respkv:0.7.0
+          image: respkv:0.8.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -213,4 +213,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum f1d09061f8ca.
+# Generated from the Helm chart in conf/chart; checksum 767e5d1b1928.

@@ -321,8 +321,8 @@ def running_version(site: Site) -> str:
 def upgrade_roll_back_and_raise(directory: Path) -> None:
     """Starts from the release in `src`, which takes the place of the one that the runbook names."""
     [source] = (directory / "src").iterdir()
-    source.rename(directory / "src/respkv-0.6.0")
-    site = start_cluster(directory, "0.6.0")
+    source.rename(directory / "src/respkv-0.7.0")
+    site = start_cluster(directory, "0.7.0")
     released = running_version(site)
     site.follow("Upgrade the nodes")
     assert running_version(site) == __version__ != released
@@ -386,6 +386,7 @@ def test_restore_a_lost_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("scenario", "release"),
     [
+        (upgrade_roll_back_and_raise, "f6e1246"),
         (upgrade_roll_back_and_raise, "eabad28"),
         (upgrade_roll_back_and_raise, "0bceddb"),
         (upgrade_roll_back_and_raise, "47b943e"),

@@ -19,6 +19,7 @@ All its data directories get one workload. Files are small so that some are full
 from __future__ import annotations
 
 import json
+import lzma
 import re
 import shutil
 import signal
@@ -87,8 +88,8 @@ def write(version: Version, directory: Path) -> None:
     for name in contents:
         with tarfile.open(version.folder / f"{name}.tar.xz", "w:xz") as archive:
             archive.add(directory / name, name)
-    for name, found in (("contents", contents), ("interface", offered)):
-        (version.folder / f"{name}.json").write_text(json.dumps(found, indent=0, ensure_ascii=True) + "\n")
+    (version.folder / "contents.json.xz").write_bytes(lzma.compress(json.dumps(contents, indent=0).encode()))
+    (version.folder / "interface.json").write_text(json.dumps(offered, indent=0) + "\n")
     (version.folder / "settings.toml").write_text(settings(program))
 
 

@@ -36,7 +36,7 @@ def restore(archive: Path, node: NodeProcess, *flags: str) -> None:
 
 @pytest.mark.parametrize("version", [WITH_ARCHIVE[0], *map(variant, WITH_ARCHIVE[1:-1]), WITH_ARCHIVE[-1]], ids=str)
 def test_the_newest_and_an_earlier_point_are_restored(version: Version, tmp_path: Path) -> None:
-    archive, contents = version.unpack("archive", tmp_path), version.json("contents")
+    archive, contents = version.unpack("archive", tmp_path), version.contents()
     CURRENT.python("-m", "respkv", "backup", "verify", str(archive))
     with single(tmp_path / "newest") as node:
         restore(archive, node, "--users")
@@ -77,7 +77,7 @@ def test_an_archive_without_addresses_is_continued_on_other_ports(version: Versi
             nodes.change("node", "address", node.name, f"{node.host}:{node.port}")
         with archiving(DirectoryDestination(archive), nodes["n1"]) as archiver:
             nodes.change("change", "upgrade")
-            expected = change(nodes["n1"], version.json("contents")["resharded"])
+            expected = change(nodes["n1"], version.contents()["resharded"])
             archiver.wait()
     with single(tmp_path / "restored") as node:
         restore(archive, node)

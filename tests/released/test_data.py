@@ -23,7 +23,7 @@ def directories(*names: str) -> pytest.MarkDecorator:
     CI adds the restart, which doubles the cost, only to the latest release's first directory. Of an earlier release,
     it opens the first only if there is no other, and leaves out `killed`, since `powerless` was killed too.
     """
-    found = [(version, name) for version in VERSIONS for name in names if name in version.json("contents")]
+    found = [(version, name) for version in VERSIONS for name in names if name in version.contents()]
     found.remove((LATEST, names[0]))
     in_ci = [(version, name) for version, name in found if name != names[0] or (version, names[1]) not in found]
     in_ci = [(version, name) for version, name in in_ci if name != "killed" or version == LATEST]
@@ -35,7 +35,7 @@ def directories(*names: str) -> pytest.MarkDecorator:
 def test_a_node_keeps_released_data_and_accepts_new_writes(
     version: Version, name: str, restarts: bool, tmp_path: Path
 ) -> None:
-    data, expected = version.unpack(name, tmp_path), version.json("contents")[name]
+    data, expected = version.unpack(name, tmp_path), version.contents()[name]
     options = {"ENGINE": "rocksdb"} if name == "rocksdb" else {}
     check_data(data)
     with single(data, **options) as node:
@@ -54,7 +54,7 @@ def test_a_node_keeps_released_data_and_accepts_new_writes(
 def test_a_cluster_keeps_released_data_and_accepts_new_writes(
     version: Version, name: str, restarts: bool, tmp_path: Path
 ) -> None:
-    directory, expected = version.unpack(name, tmp_path), version.json("contents")[name]
+    directory, expected = version.unpack(name, tmp_path), version.contents()[name]
     with cluster(directory, start=False) as nodes:
         nodes.shard_ids = [0, 2, 3] if name == "resharded" else [0, 1, 2]
         nodes.start()
@@ -95,7 +95,7 @@ def test_a_node_recovers_released_data_from_incomplete_files(
     data = version.unpack("killed", tmp_path)
     harm(data)
     with single(data) as node:
-        assert_holds(node, version.json("contents")["killed"])
+        assert_holds(node, version.contents()["killed"])
 
 
 @every_version

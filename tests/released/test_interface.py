@@ -21,7 +21,7 @@ def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 
 def test_the_released_interface_is_still_available(version: Version, current: dict[str, Any]) -> None:
-    assert missing(version.json("interface"), current) == []
+    assert missing(version.interface(), current) == []
 
 
 def as_text(value: Any) -> str:

@@ -331,7 +331,7 @@ def test_a_lagging_node_of_the_release_catches_up_from_the_log_spool(
 def test_the_release_opens_a_single_node_that_the_current_version_modified(
     version: Version, released: Program, tmp_path: Path
 ) -> None:
-    data, expected = version.unpack("stopped", tmp_path), version.json("contents")["stopped"]
+    data, expected = version.unpack("stopped", tmp_path), version.contents()["stopped"]
     with single(data) as node:
         change(node, expected)
         datatypes.modify(node, 1)

@@ -21,7 +21,7 @@ NEWER_FORMAT = "written by a newer version of respkv (format {}; this version re
 def test_a_cluster_can_roll_back_until_its_version_is_raised(
     version: Version, released: Program, tmp_path: Path
 ) -> None:
-    expected = version.json("contents")["cluster"]
+    expected = version.contents()["cluster"]
     with cluster(version.unpack("cluster", tmp_path), start=False, **STABLE_LEADERS) as nodes:
         first, second, old = nodes.nodes
         released.run(old)

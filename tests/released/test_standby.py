@@ -29,7 +29,7 @@ from tests.support.cluster import STOP_S, NodeProcess, environment, wait_until
 @pytest.mark.campaign
 @pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_documents], ids=str)
 def test_updates_take_a_standby_through_a_released_archive(version: Version, tmp_path: Path) -> None:
-    destination, contents = DirectoryDestination(version.unpack("archive", tmp_path)), version.json("contents")
+    destination, contents = DirectoryDestination(version.unpack("archive", tmp_path)), version.contents()
     catalog, scope = Catalog(Archive(destination)), RestoreScope()
     with single(tmp_path / "standby") as node:
         address, time_us = Address(node.host, node.port), contents["archive"]["unchanged_at_us"]

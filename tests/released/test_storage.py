@@ -17,14 +17,14 @@ pytestmark = pytest.mark.parametrize("version", VERSIONS, ids=str)
 
 
 def held(directory: Path) -> dict[str, list[str | int]]:
-    """Returns every key with its value and expiry, in the format that `contents.json` uses for a store."""
+    """Returns every key with its value and expiry, in the format that `contents.json.xz` uses for a store."""
     with Bitcask(directory) as store:
         records = {key: store.get(key) for key in store}
     return {text(key): [value_text(found.value), found.expire_ms] for key, found in records.items() if found}
 
 
 def test_a_store_keeps_released_data_and_accepts_new_writes(version: Version, tmp_path: Path) -> None:
-    store, expected = version.unpack("store", tmp_path), version.json("contents")["store"]
+    store, expected = version.unpack("store", tmp_path), version.contents()["store"]
     assert check(store) == []
     assert held(store) == expected
     with Bitcask(store) as cask:
@@ -41,7 +41,7 @@ def test_the_shards_of_a_node_hold_all_its_keys(version: Version, tmp_path: Path
     found: dict[str, list[str | int]] = {}
     for shard in data.glob("shard-*"):
         found |= held(shard)
-    keys = version.json("contents")["stopped"]["keys"]
+    keys = version.contents()["stopped"]["keys"]
     assert {key: found.get(key) for key in keys} == {key: [value, max(0, at)] for key, (value, at) in keys.items()}
 
 

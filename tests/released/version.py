@@ -3,7 +3,7 @@
 | file | contents |
 | --- | --- |
 | `NAME.tar.xz` | a data directory or a backup archive; `__main__` lists them |
-| `contents.json` | the data in each directory, as read by that version |
+| `contents.json.xz` | the data in each directory, as read by that version |
 | `interface.json` | its interface, as discovered by `interface` |
 | `settings.toml` | all its options, as its own conf/respkv.toml shows them |
 
@@ -16,6 +16,7 @@ from __future__ import annotations
 import atexit
 import compileall
 import json
+import lzma
 import os
 import shutil
 import subprocess
@@ -35,7 +36,16 @@ from tests.support.cluster import DEFAULT_OPTIONS, ROOT, NodeProcess, TestCluste
 
 HERE = Path(__file__).parent
 # Oldest first.
-_CLUSTER_VERSIONS = {"e0675e3": 1, "bf34db6": 1, "c092177": 2, "0268fc1": 3, "47b943e": 4, "0bceddb": 4, "eabad28": 5}
+_CLUSTER_VERSIONS = {
+    "e0675e3": 1,
+    "bf34db6": 1,
+    "c092177": 2,
+    "0268fc1": 3,
+    "47b943e": 4,
+    "0bceddb": 4,
+    "eabad28": 5,
+    "f6e1246": 5,
+}
 
 
 @dataclass(frozen=True)
@@ -86,8 +96,12 @@ class Version:
         """Whether the version maintains the journal's receipt."""
         return VERSIONS.index(self) >= VERSIONS.index(Version("0bceddb"))
 
-    def json(self, name: str) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads((self.folder / f"{name}.json").read_text())
+    def contents(self) -> dict[str, Any]:
+        found: dict[str, Any] = json.loads(lzma.decompress((self.folder / "contents.json.xz").read_bytes()))
+        return found
+
+    def interface(self) -> dict[str, Any]:
+        found: dict[str, Any] = json.loads((self.folder / "interface.json").read_text())
         return found
 
     def unpack(self, name: str, directory: Path) -> Path:
