@@ -1,4 +1,4 @@
-"""Compares the doubles of `redis-version 8.8.0` with those of Redis 8."""
+"""Compares the doubles and the reply fields of `redis-version 8.8.0` with those of Redis 8."""
 
 from __future__ import annotations
 
@@ -71,3 +71,28 @@ def test_random_doubles(pair: Pair, rounds: int) -> None:
         pairs = " ".join(f"{value!r} {at}" for at, value in enumerate(values) if value)  # -0 is stored as 0
         assert_same(pair, f"HELLO {2 + number % 2}", f"ZADD z {pairs}", "ZRANGE z 0 -1 WITHSCORES")
         assert_same(pair, "ZPOPMIN z 9999")
+
+
+DESCRIPTIONS = """XINFO STREAM s | XINFO STREAM s FULL | XINFO GROUPS s | XINFO CONSUMERS s g | ACL LOG 1
+| ACL GETUSER default | CLIENT TRACKINGINFO | FUNCTION LIST | FUNCTION STATS"""
+OF_IDEMPOTENT_XADD = b"idmp-", b"pids-", b"iids-"  # respkv lacks this feature
+
+
+def fields(reply: object) -> list[bytes]:
+    """Returns the keys of all maps in a reply, in order."""
+    if isinstance(reply, dict):
+        return [name for key, value in reply.items() for name in (key, *fields(value))]
+    return [name for each in reply for name in fields(each)] if isinstance(reply, list) else []
+
+
+@pytest.mark.parametrize("command", [each.strip() for each in DESCRIPTIONS.split("|")])
+def test_replies_have_the_fields_of_redis(pair: Pair, command: str) -> None:
+    library = b"#!lua name=l\nredis.register_function('f', function() end)"
+    for wire in pair:
+        wire("AUTH nobody x")  # adds an entry to the ACL log
+        wire.pipeline("HELLO 3", "FLUSHALL", [b"FUNCTION", b"LOAD", b"REPLACE", library])
+        wire.pipeline("XADD s 1 f v", "XADD s 2 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >")
+        wire("XNACK s g FAIL IDS 1 2")
+    ours, theirs = (fields(wire(command)) for wire in pair)
+    assert ours
+    assert ours == [name for name in theirs if not name.startswith(OF_IDEMPOTENT_XADD)]

@@ -12,6 +12,7 @@ from respkv.keyspace.suspension import Check
 from respkv.reply import Reply
 from respkv.search.schema import Definition
 from respkv.search.view import Status, View
+from respkv.version import REDIS_VERSION
 
 
 class Libraries(Protocol):
@@ -104,12 +105,14 @@ class Context:
     version. A command calls it if its arguments need more than its `Spec.cluster_version`, as a RESTORE payload may.
 
     `short_doubles` returns whether a command that formats a double itself must use `respkv.doubles`.
+    `redis_version` returns the version that is reported to clients.
     """
 
     __slots__ = (
         "encode",
         "indexes",
         "may_split_slots",
+        "redis_version",
         "require_version",
         "rng",
         "scripts",
@@ -128,9 +131,11 @@ class Context:
         may_split_slots: Callable[[], bool] = lambda: True,
         require_version: Callable[[int, str], None] = lambda _version, _feature: None,
         short_doubles: Callable[[], bool] = lambda: False,
+        redis_version: Callable[[], str] = lambda: REDIS_VERSION,
     ) -> None:
         self.value_bytes_max = value_bytes_max
         self.may_split_slots = may_split_slots
         self.require_version = require_version
         self.short_doubles = short_doubles
+        self.redis_version = redis_version
         self.rng = random.Random(seed)

@@ -17,8 +17,10 @@ from respkv.keyspace.collections.streams import Consumer, Group, Pending, Stream
 from respkv.keyspace.db import Db
 from respkv.reply import Reply
 from respkv.reply_limit import Meter
+from respkv.version import version_number
 
 _DEFAULT_COUNT = 10
+_NACKED_COUNT_SINCE = version_number("8.8.0")  # some clients of earlier versions reject a field that they do not know
 
 _xinfo_read = partial(command, flags="readonly", keys=(2, 2, 1), access="RO access", group="stream", since="5.0.0")
 
@@ -52,6 +54,7 @@ def _stream_of(db: Db, key: bytes) -> StreamValue:
         "6.0.0 Accepts `FULL`",
         "7.0.0 Reports `max-deleted-entry-id`, `entries-added`, `recorded-first-entry-id`, `lag` and more",
         "7.2.0 Reports `active-time`",
+        "8.8.0 Reports `nacked-count`",
     ),
 )
 def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -73,7 +76,7 @@ def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
         found[b"last-entry"] = next(map(entry_reply, stream.entries_backwards()), None)
         return found
     found[b"entries"] = list(map(entry_reply, metered(islice(stream.entries(), count or None), Meter(db.tunables))))
-    found[b"groups"] = [_full_group(db, args[2], stream, group, count or None) for group in stream.groups()]
+    found[b"groups"] = [_full_group(db, ctx, args[2], stream, group, count or None) for group in stream.groups()]
     return found
 
 
@@ -98,14 +101,17 @@ def _consumers(db: Db, key: bytes, stream: StreamValue, group: Group) -> Iterato
         yield each._replace(seen_ms=max(each.seen_ms, db.polls.last_ms(db.stored(key), group.name, each.name)))
 
 
-def _full_group(db: Db, key: bytes, stream: StreamValue, group: Group, count: int | None) -> Reply:
+def _full_group(db: Db, ctx: Context, key: bytes, stream: StreamValue, group: Group, count: int | None) -> Reply:
     pending, counts = islice(stream.pending(group), count), stream.pending_counts(group)
+    total = stream.pending_count(group)
+    shows_nacked = version_number(ctx.redis_version()) >= _NACKED_COUNT_SINCE
     return {
         b"name": group.name,
         b"last-delivered-id": format_id(group.last_id),
         b"entries-read": group.entries_read,
         b"lag": lag(stream, group),
-        b"pel-count": stream.pending_count(group),
+        b"pel-count": total,
+        **({b"nacked-count": total - sum(counts.values())} if shows_nacked else {}),
         b"pending": [[format_id(each.id), each.consumer, *each[2:]] for each in pending],
         b"consumers": [
             _full_consumer(each, counts.get(each.name, 0), islice(stream.pending_of(group, each.name), count))

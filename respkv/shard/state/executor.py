@@ -147,6 +147,7 @@ class Executor:
             may_split_slots=settings.may_split_slots,
             require_version=settings.require_version,
             short_doubles=lambda: settings.short_doubles,
+            redis_version=lambda: settings.redis_version,
         )
         self.context.encode = self._encode
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)

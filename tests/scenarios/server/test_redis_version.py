@@ -55,6 +55,16 @@ def test_a_rolling_change_takes_effect_with_the_last_node() -> None:
         assert b"redis_version" not in sim.world.cluster_map.to_bytes()
 
 
+@pytest.mark.parametrize(("version", "nacked"), [(OLD, None), ("8.6.0", None), (NEW, 2)])
+def test_full_stream_info_counts_released_entries_from_8_8_on(version: str, nacked: int | None) -> None:
+    with Sim(1, redis_version=version) as sim, sim.connect("a") as wire:
+        wire.pipeline(*(f"XADD s {number} f v" for number in (1, 2, 3)), "XGROUP CREATE s g 0")
+        wire.pipeline("XREADGROUP GROUP g c STREAMS s >", "XNACK s g FAIL IDS 2 2 3")
+        [group] = wire("XINFO STREAM s FULL COUNT 1")[-1]
+        fields = dict(zip(group[::2], group[1::2], strict=True))
+        assert (fields[b"pel-count"], fields.get(b"nacked-count")) == (3, nacked)
+
+
 def test_the_version_outlasts_a_restart_without_one_member() -> None:
     with Sim(redis_version=NEW) as sim:
         sim.kill("abc")
