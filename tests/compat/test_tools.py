@@ -182,6 +182,15 @@ def test_redis_cli_manages_a_cluster(cluster: TestCluster) -> None:
         assert sum(map(int, counts.values())) == 30
 
 
+def test_redis_cli_finds_one_owner_of_each_slot(cluster: TestCluster) -> None:
+    with cluster.nodes[0].client() as client:
+        client.mset({f"key:{number}": "x" for number in range(30)})
+    address = f"127.0.0.1:{cluster.nodes[0].cluster_port}"
+    output = run("redis-cli", "--cluster", "check", address, "--cluster-search-multiple-owners")
+    assert "Check for multiple slot owners" in output
+    assert not re.search(r"has \d+ owners", output), output
+
+
 def test_redis_cli_pipe_loads_data_in_bulk(cluster: TestCluster) -> None:
     count = 20_000
     lines = b"".join(

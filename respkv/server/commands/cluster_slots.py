@@ -63,13 +63,17 @@ def cluster_getkeysinslot(call: Call, router: SlotRouter) -> Reply:
 def _local_keys(call: Call, router: SlotRouter, slot: int) -> Keys | None:
     """Returns the keys of the client's selected database in the shard that owns `slot`.
 
-    They are read from this node's replica of the shard. If it has none, a client of the cluster view is redirected,
-    and for any other None is returned.
+    They are read from this node's replica of the shard; None means that there are none to report. In the cluster view,
+    a node reports only the shards that it is listed for, because tools take a master with keys for the slot's owner.
+    If it lacks the data of such a shard, it redirects the client.
     """
     handle = router.handle_of_slot[slot]
     machine = handle.machine
-    if call.session.cluster_view and (machine is None or router.is_copying(handle.shard)):
-        router.check_owner(call.session, slot)
+    if call.session.cluster_view:
+        if handle.shard not in router.listed_shards():
+            return None
+        if machine is None or router.is_copying(handle.shard):
+            router.check_owner(call.session, slot)
     return None if machine is None else _keys(call, machine)
 
 
