@@ -9,7 +9,9 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+from collections.abc import Iterator
 from itertools import chain
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -17,6 +19,8 @@ from hypothesis import strategies as st
 
 from tests.compat.strategies import call, odd_numbers, spliced, words
 from tests.compat.targets import LIST_KEY, Command, Target, assert_same
+from tests.support.cluster import NodeProcess
+from tests.support.wire import Wire
 
 
 def _version() -> tuple[int, ...]:
@@ -118,3 +122,24 @@ def test_consumer_group_lag_matches_redis(redis: Target, ours: Target, changes: 
     redis.reset()
     ours.reset()
     assert ours.run(script) == redis.run(script)
+
+
+WITHOUT_TIPS = {
+    b"acl|setuser": "users are shared by all nodes, and a repeated `<password` fails",
+    b"acl|deluser": "users are shared by all nodes, so all but one would report that they deleted none",
+}
+"""The commands that Redis's tips send to every node, and the reason why ours do not."""
+
+
+def _tips(entries: list[Any]) -> Iterator[tuple[bytes, list[bytes]]]:
+    for entry in entries:
+        yield entry[0], entry[7]
+        yield from _tips(entry[9])
+
+
+def test_command_tips_match_redis(redis_port: int, shared_single: NodeProcess) -> None:
+    """Cluster clients split commands, send them to several nodes and merge the replies according to their tips."""
+    with Wire(redis_port) as redis, Wire(shared_single.port) as node:
+        theirs, ours = (dict(_tips(wire("COMMAND"))) for wire in (redis, node))
+    different = {name: ours[name] for name in ours.keys() & theirs.keys() if ours[name] != theirs[name]}
+    assert different == {name: [] for name in WITHOUT_TIPS}

@@ -9,7 +9,6 @@ import re
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import Any
 
 import pytest
 
@@ -416,7 +415,10 @@ def is_as_in_7_0(spec: Spec) -> bool:
 
 
 def test_commands_are_declared_as_in_redis(ports: Ports) -> None:
-    """Compares arity, flags, keys, categories and tips; for containers, also the subcommands that both have."""
+    """Compares arity, flags, keys and categories; for containers, also the subcommands that both have.
+
+    The tips are those of Redis 8, with which test_redis_8.py compares them.
+    """
     with Wire(ports[0]) as theirs, Wire(ports[1]) as ours:
         names = [spec.name.encode() for spec in all_specs() if is_as_in_7_0(spec)]
         own, their = (wire([b"COMMAND", b"INFO", *names]) for wire in (ours, theirs))
@@ -432,8 +434,8 @@ def test_commands_are_declared_as_in_redis(ports: Ports) -> None:
                 spec = find(got[0])
                 assert spec is not None
                 assert not is_as_in_7_0(spec)
-            elif declared(got) != declared(expected):
-                different.append((declared(got), declared(expected)))
+            elif got[:7] != expected[:7]:
+                different.append((got[:7], expected[:7]))
     assert different == []
 
 
@@ -454,11 +456,8 @@ def test_command_info_matches_redis_byte_for_byte(ports: Ports, protocol: int) -
 
 
 def own_entry(reply: bytes) -> bytes:
-    """Returns the first entry without its subcommands, their count and the text of notes."""
+    """Returns the first entry without its tips, its subcommands, their count and the text of notes."""
     entry, subcommand, _ = reply.removeprefix(b"*1\r\n*10\r\n").partition(b"*10\r\n")
+    entry = re.sub(rb"\d+\r\n(\$\d+\r\n(nondeterministic_|request_policy|response_policy).*\n)+", b"0\r\n", entry)
     entry = re.sub(rb"(\$5\r\nnotes\r\n)\$\d+\r\n[^\r]*", rb"\1", entry)
     return re.sub(rb"\d+\r\n$", b"", entry) if subcommand else entry
-
-
-def declared(entry: list[Any]) -> list[Any]:
-    return [*entry[:7], sorted(entry[7])]

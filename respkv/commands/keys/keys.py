@@ -292,7 +292,7 @@ def pexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     since="1.0.0",
     summary="Pick a key at random",
     fan_out=fanout.RANDOMKEY,
-    tips="request_policy:all_shards nondeterministic_output",
+    tips="request_policy:all_shards response_policy:special nondeterministic_output",
 )
 def randomkey(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.keys.random(ctx.rng)
@@ -325,7 +325,7 @@ def keys(db: Db, args: list[bytes], ctx: Context) -> Reply:
     summary="Scan the keyspace with a cursor",
     fan_out=fanout.SCAN,
     complexity="O(1) per call, O(N) to scan all N keys",
-    tips="nondeterministic_output request_policy:special",
+    tips="nondeterministic_output request_policy:special response_policy:special",
     syntax="cursor:integer [MATCH pattern] [COUNT count:integer] [TYPE type@6.0.0]",
     history=("6.0.0 Accepts `TYPE`",),
 )

@@ -416,7 +416,6 @@ def mset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="string",
     since="1.0.1",
     summary="Set several strings unless one of the keys exists",
-    tips="request_policy:multi_shard response_policy:agg_min",
     complexity="O(N) for N keys",
     syntax="(key_value: key value)...",
 )

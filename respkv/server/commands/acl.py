@@ -217,7 +217,13 @@ def acl_load(call: Call, live: Live, access: Access, shared_users: SharedUsers) 
     return LATER
 
 
-@_acl_admin("ACL|SAVE", arity=2, summary="Write the users to the ACL file", complexity="O(N) for N users")
+@_acl_admin(
+    "ACL|SAVE",
+    arity=2,
+    summary="Write the users to the ACL file",
+    tips="request_policy:all_nodes response_policy:all_succeeded",
+    complexity="O(N) for N users",
+)
 def acl_save(call: Call, live: Live, access: Access) -> Reply:
     file = _file(live)
     try:

@@ -47,7 +47,14 @@ def client_getname(call: Call) -> Reply:
     return call.session.name or None
 
 
-@_client("CLIENT|SETNAME", arity=3, since="2.6.9", summary="Name this connection", syntax="connection-name")
+@_client(
+    "CLIENT|SETNAME",
+    arity=3,
+    since="2.6.9",
+    summary="Name this connection",
+    tips="request_policy:all_nodes response_policy:all_succeeded",
+    syntax="connection-name",
+)
 def client_setname(call: Call) -> Reply:
     set_name(call.session, call.args[2])
     return OK
@@ -58,6 +65,7 @@ def client_setname(call: Call) -> Reply:
     arity=4,
     since="7.2.0",
     summary="Set the name or version of the client library",
+    tips="request_policy:all_nodes response_policy:all_succeeded",
     syntax="(attr: LIB-NAME libname | LIB-VER libver)",
 )
 def client_setinfo(call: Call) -> Reply:

@@ -270,6 +270,7 @@ def cluster_myid(call: Call, router: SlotRouter) -> Reply:
     arity=2,
     since="7.2.0",
     summary="Return the ID of this node's master, or its own ID if it is a master",
+    tips="nondeterministic_output",
 )
 def cluster_myshardid(call: Call, router: SlotRouter) -> Reply:
     """Returns the id of the node shown as this node's master, or its own id if it is a master."""

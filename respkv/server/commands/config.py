@@ -127,14 +127,23 @@ def _bytes(value: str) -> bytes:
     return value.encode(errors="surrogateescape")
 
 
-@_config("CONFIG|RESETSTAT", arity=2, summary="Reset the statistics reported by INFO")
+@_config(
+    "CONFIG|RESETSTAT",
+    arity=2,
+    summary="Reset the statistics reported by INFO",
+    tips="request_policy:all_nodes response_policy:all_succeeded",
+)
 def config_resetstat(call: Call, sources: MetricSources) -> Reply:
     sources.reset_stats()
     return OK
 
 
 @_config(
-    "CONFIG|REWRITE", arity=2, since="2.8.0", summary="Write the changes made by CONFIG SET to the configuration file"
+    "CONFIG|REWRITE",
+    arity=2,
+    since="2.8.0",
+    summary="Write the changes made by CONFIG SET to the configuration file",
+    tips="request_policy:all_nodes response_policy:all_succeeded",
 )
 def config_rewrite(call: Call, live: Live) -> Reply:
     """Writes the changes made by CONFIG SET to the configuration file, preserving its other content."""

@@ -58,7 +58,7 @@ def latency_graph(call: Call, timekeeper: Timekeeper, clock: Clock) -> Reply:
 @_latency(
     "LATENCY|RESET",
     arity=-2,
-    tips="request_policy:all_nodes response_policy:all_succeeded",
+    tips="request_policy:all_nodes response_policy:agg_sum",
     summary="Clear the latency spikes of some events, or of all",
     syntax="[event...]",
 )

@@ -164,6 +164,11 @@ def test_unordered_fields_are_resp3_sets() -> None:
     assert b"~0\r\n~1\r\n%3\r\n$5\r\nflags\r\n~2\r\n+RO\r\n+access\r\n" in keyed
 
 
+def test_clients_are_not_told_to_split_msetnx() -> None:
+    """Each part would decide on its own whether to set its keys."""
+    assert COMMANDS[b"msetnx"].tips == ()
+
+
 @pytest.mark.usefixtures("container")
 def test_subcommands_are_reported_in_an_array() -> None:
     entry = encode(describe.info(COMMANDS[b"zztest"]), 3)
