@@ -197,6 +197,9 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     journal_idle_after_s: float = 15.0
     journal_idle_bytes: int = 256 << 10
     """A journal is idle if at most this was written in `journal_idle_after_s`, so occasional writes do not count."""
+    masters_settle_s: float = 90.0
+    """How long a cluster client is given to reload its slot map after the masters have changed. Lettuce's periodic
+    refresh and StackExchange.Redis do so once a minute by default."""
     reply_memory_bytes: int = 1 << 30
     """The limit on the undelivered replies of all clients together, unless `maxmemory-clients` is higher."""
     peer_response_timeout_s: float = 0.5

@@ -352,7 +352,7 @@ class ServerComponents:
         self.router = router = SlotRouter(
             topology, self.node, handles, self.peers.links, self.endpoints.moved, self.capabilities.expects_transactions
         )
-        self.cluster_view = ViewRouter(router)
+        self.cluster_view = ViewRouter(router, self.clock.now, node.tunables)
         self.acks = Acks(handles, messenger, node.tunables)
         self.stale_reads = StaleReads(handles, self.clock)
         self.waiter_nodes = WaiterNodes(handles, messenger)

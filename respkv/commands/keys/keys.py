@@ -305,7 +305,7 @@ def randomkey(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="generic",
     since="1.0.0",
     categories="dangerous",
-    routing="is_measured is_once_per_shard",
+    routing="is_measured",
     summary="List the keys that match a pattern",
     fan_out=fanout.KEYS,
     complexity="O(N) for N keys in total",

@@ -5,9 +5,16 @@ whose map is outdated, and leaders move far more often than Redis masters do. A 
 that this node has ceased to be the master of since the connection was opened or last asked for the map. Its client may
 still expect them here.
 
-- A command that may apply to a shard twice, such as SCAN or FLUSHALL, also covers the former shards.
-- A command that may not, such as DBSIZE, is refused once with CLUSTERDOWN, on which clients reload their map.
-- Either is refused once on a connection that was given a map whose masters no longer suffice.
+The masters have *settled* when they have not changed for `Tunables.masters_settle_s`. Clients are then assumed to have
+reloaded their maps, which many do on a separate connection.
+
+- A command that may apply to a shard twice, such as SCAN or FLUSHALL, also covers the former shards. KEYS does so only
+  until the masters have settled, because its clients expect no duplicates.
+- Such a read is never refused. Until the masters have settled, it also covers the shards of the masters that are
+  missing from the connection's map.
+- A write is refused once with CLUSTERDOWN if such a master is missing, on which clients reload their map.
+- A command that may not apply to a shard twice, such as DBSIZE, is refused once if there are former shards or other
+  masters, until the masters have settled.
 - A replica answers reads for the shards that it is listed for, and refuses to flush them with READONLY.
 
 A connection that has not asked for the map may be newer than its client's map, by any amount. Refusing it would not
@@ -24,16 +31,18 @@ from zlib import crc32
 
 from respkv import errors
 from respkv.commands.core.args import scan_cursor
-from respkv.commands.core.fanout import SCAN, FanOut, Part, SlotOf
+from respkv.commands.core.fanout import KEYS, SCAN, FanOut, Part, SlotOf
 from respkv.commands.core.table import Spec
 from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Reply, RespError
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
+from respkv.tunables import Tunables
 
 _POSITIONS: Final = 1 << 42  # `respkv.keyspace.cursor` uses the lower bits of a cursor
 _TAGS: Final = 1 << 11  # with 53 bits in all, a cursor still fits into a JavaScript number
+_BEFORE_START: Final = -1  # generation 0 stands for the slots that this node may have lost before it started
 
 
 def _is_repeatable_write(request: Request) -> bool:
@@ -52,9 +61,15 @@ class ViewRouter:
         has_several_shards: this node was listed for more than one shard when `observe` was last called.
     """
 
-    def __init__(self, router: SlotRouter) -> None:
+    def __init__(self, router: SlotRouter, now: Callable[[], float], tunables: Tunables) -> None:
         self.has_several_shards = False
         self._router = router
+        self._now = now
+        self._settle_s = tunables.masters_settle_s
+        self._masters: set[str] = set()
+        self._changed_at = now()
+        self._is_settled = False
+        self._settled_generation = _BEFORE_START  # the generation in which the masters were last settled
         self._topology = router.topology
         self._generation = 0
         self._replicated: list[int] = []
@@ -83,9 +98,14 @@ class ViewRouter:
             elif leader is not None and shard.id in self._mastered:
                 self._mastered.remove(shard.id)
                 self._lose(shard.id)
-        listed = router.listed_shards()
+        listed, masters = router.listed_shards(), set(router.masters())
         self.has_several_shards = len(listed) > 1
-        self._replicated = [] if router.node in router.masters() else listed
+        self._replicated = [] if router.node in masters else listed
+        if masters != self._masters:
+            self._masters, self._changed_at = masters, self._now()
+        self._is_settled = self._now() - self._changed_at >= self._settle_s
+        if self._is_settled:
+            self._settled_generation = self._generation
 
     def is_replica_of(self, shard: int) -> bool:
         """Whether this node was listed as a replica of `shard` when `observe` was last called."""
@@ -111,6 +131,7 @@ class ViewRouter:
     def _lose(self, shard: int) -> None:
         self._generation += 1
         self._lost_in[shard] = self._generation
+        self._changed_at = self._now()
 
     def connected(self, session: Session) -> None:
         """Records a new connection, whose client is assumed to have the current slot map."""
@@ -132,8 +153,12 @@ class ViewRouter:
         return [
             shard.id
             for shard in router.topology.owning_shards
-            if self._lost_in.get(shard.id, 0) > generation and router.owner(shard) != router.node
+            if self._lost_in.get(shard.id, _BEFORE_START) > generation and router.owner(shard) != router.node
         ]
+
+    def _recent_former_shards(self, generation: int) -> list[int]:
+        """Returns the `former_shards` that this node has lost since the masters were last settled."""
+        return self.former_shards(max(generation, self._settled_generation))
 
     def expected_shards(self, session: Session) -> list[int]:
         """Returns the shards that a client may expect on this node: the listed ones and its former shards."""
@@ -152,8 +177,12 @@ class ViewRouter:
             return
         if spec.routing.flushes and router.master_of(router.node) is not None:
             raise RespError("READONLY You can't write against a read only replica.")
-        is_under_way = spec.fan_out is SCAN and request.args[1] != b"0"  # a new map would come too late
-        if len(router.owning_handles) > 1 and not is_under_way and self._is_outdated(session, spec):
+        if not (spec.is_write or spec.routing.is_once_per_shard):
+            return
+        self.observe()
+        if self._is_settled and not spec.is_write:
+            return
+        if len(router.owning_handles) > 1 and self._is_outdated(session, spec):
             session.refused_generation, session.known_masters = self._generation, None
             raise _masters_changed()
         knows_no_slots = session.known_masters is not None and router.node not in session.known_masters
@@ -165,13 +194,14 @@ class ViewRouter:
         known, is_once = session.known_masters, spec.routing.is_once_per_shard
         # A former master would count its new master's keys again. Some clients retry without reloading the map, and
         # others connect only now, with a map from before the change.
-        keeps_refusing = spec.is_readonly and not session.readonly and self._router.node not in self._router.masters()
+        keeps_refusing = spec.is_readonly and not session.readonly and self._router.node not in self._masters
         map_generation = 0 if known is None else session.map_generation
-        has_lost = bool(self.former_shards(map_generation if keeps_refusing else session.refused_generation))
+        has_lost = bool(self._recent_former_shards(map_generation if keeps_refusing else session.refused_generation))
         if known is None or self._router.node not in known:
             return is_once and has_lost
-        masters = self._router.masters().keys()
-        return (has_lost or masters != known) if is_once else not masters <= known
+        if is_once and not self._is_settled:
+            return has_lost or self._masters != known
+        return not self._masters <= known
 
     def _shards_for(self, session: Session, spec: Spec) -> list[int]:
         router = self._router
@@ -179,7 +209,23 @@ class ViewRouter:
             return list(router.ownership.owning)
         if spec.routing.is_once_per_shard and len(router.owning_handles) > 1:
             return router.listed_shards()
-        return self.expected_shards(session)
+        if spec.is_write:
+            return self.expected_shards(session)
+        expected = router.listed_shards() if spec.fan_out is KEYS else self.expected_shards(session)
+        return sorted({*expected, *self._unsettled_shards(session)})
+
+    def _unsettled_shards(self, session: Session) -> list[int]:
+        """Returns the shards that a read adds until the masters have settled, because the client may miss them."""
+        self.observe()
+        if self._is_settled:
+            return []
+        router, known = self._router, session.known_masters
+        # Only a client whose map is older than its connection takes this node for the master of any slots.
+        has_older_map = known is None and not session.readonly and router.node not in self._masters
+        shards = self._recent_former_shards(_BEFORE_START if has_older_map else session.map_generation)
+        if known is not None and router.node in known:
+            shards += [shard.id for shard in router.topology.owning_shards if router.owner(shard) not in known]
+        return shards
 
     def _shards_in_any_map(self, session: Session) -> set[int]:
         """Returns the shards that any slot map which the client may have assigns to this node."""

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from respkv.admin.client import error_code
+from respkv.keyspace.hash_slot import slot_of
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.slot_moves import begin_move, finish_move
@@ -19,13 +20,16 @@ from tests.support.clock import LONG_S
 
 KEYS = [f"k{number}{{{tag}}}" for tag in ("a", "g", "s", "two") for number in range(5)]
 INCREMENT = "return(redis.call('INCR',ARGV[1]))"
+LIBRARY = b"#!lua name=library\nredis.register_function('f', function() return 1 end)"
+SETTLE_S = 8.0
 
 
 class Cluster(Sim):
     """A simulated cluster with `KEYS` in it."""
 
     def __init__(self, nodes: int = 3, replicas: int = 3) -> None:
-        super().__init__(nodes, 3, replicas, tunables=Tunables(placement_tenure_min_s=LONG_S))
+        tunables = Tunables(placement_tenure_min_s=LONG_S, masters_settle_s=SETTLE_S)
+        super().__init__(nodes, 3, replicas, tunables=tunables)
 
     def wait_ready(self) -> None:
         super().wait_ready()
@@ -146,7 +150,7 @@ def test_scan_and_flush_cover_a_shard_that_an_unknown_master_has_taken(cluster: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["DBSIZE", "KEYS *", "FUNCTION DELETE library"])
+@pytest.mark.parametrize("command", ["DBSIZE", "FUNCTION DELETE library"])
 def test_a_command_that_must_not_cover_a_shard_twice_is_refused_once(cluster: Cluster, command: str) -> None:
     lost, unchanged = outdated_masters(cluster)
     assert error_code(lost(command)) == "CLUSTERDOWN"
@@ -158,22 +162,29 @@ def test_a_former_master_does_not_count_keys_for_a_client_that_may_take_it_for_a
     cluster.lead("b", 0)
     assert [error_code(client("DBSIZE")) for _ in range(2)] == ["CLUSTERDOWN"] * 2
     assert client.pipeline("READONLY", "DBSIZE")[-1] == len(KEYS)
-    assert error_code(cluster.view("a")("KEYS *")) == "CLUSTERDOWN"  # a pool opens its connections on first use
+    assert error_code(cluster.view("a")("DBSIZE")) == "CLUSTERDOWN"  # a pool opens its connections on first use
     assert cluster.view("a", "CLUSTER NODES")("DBSIZE") == len(KEYS)
+    cluster.run(SETTLE_S)
+    assert cluster.view("a")("DBSIZE") == len(KEYS)
 
 
-def test_a_connection_that_was_given_an_outdated_map_is_refused_until_it_reloads(cluster: Cluster) -> None:
+@pytest.mark.parametrize("command", ["FLUSHALL", [b"FUNCTION", b"LOAD", LIBRARY]], ids=["flush", "load"])
+@pytest.mark.parametrize("idle_s", [0, pytest.param(SETTLE_S, marks=pytest.mark.slow)])
+def test_a_write_is_refused_on_a_connection_that_was_given_an_outdated_map(
+    cluster: Cluster, command: str | list[bytes], idle_s: float
+) -> None:
     cluster.lead("b", 0)
     client = cluster.view("c", "CLUSTER SLOTS")
     cluster.lead("a", 0)
-    assert error_code(client("FLUSHALL")) == "CLUSTERDOWN"
+    cluster.run(idle_s)
+    assert error_code(client(command)) == "CLUSTERDOWN"
     assert len(cluster.keys) == len(KEYS)
     assert client.pipeline("CLUSTER SLOTS", "FLUSHALL")[-1] == b"OK"
 
 
 def test_a_connection_that_reloads_the_map_forgets_its_former_shards(cluster: Cluster) -> None:
     lost, _ = outdated_masters(cluster)
-    assert lost.pipeline("CLUSTER SLOTS", "DBSIZE")[-1] == len(scan(lost)) == 10
+    assert lost.pipeline("CLUSTER SLOTS", "DBSIZE")[-1] == len(scan(lost)) == len(lost("KEYS *")) == 10
 
 
 @pytest.mark.slow
@@ -195,6 +206,7 @@ def test_slots_that_move_to_another_node_stay_covered(cluster: Cluster) -> None:
     finish_move(cluster)
     assert {*found, *scan(cluster.view("b"), cursor)} >= expected
     assert set(scan(source)) >= expected
+    assert set(source("KEYS *")) >= expected
     assert error_code(source("DBSIZE")) == "CLUSTERDOWN"
 
 
@@ -207,6 +219,66 @@ def test_no_shard_is_counted_twice_during_an_election(cluster: Cluster) -> None:
         master.send("DBSIZE")
     replies = [master.reply() for master in masters]
     assert sum(isinstance(reply, Exception) for reply in replies) == 1
+
+
+def test_keys_is_complete_during_an_election(cluster: Cluster) -> None:
+    cluster.kill("a")
+    routers = [cluster[name].server.router for name in "bc"]
+    cluster.run_until(lambda: all(0 in router.listed_shards() for router in routers), "both stand in for the leader")
+    masters = [cluster.view(name) for name in "bc"]
+    for master in masters:
+        master.send("KEYS *")
+    assert {key.decode() for master in masters for key in master.reply()} == set(KEYS)
+
+
+@pytest.mark.parametrize("commands", [["KEYS *"], ["MULTI", "KEYS *", "EXEC"]], ids=" ".join)
+def test_keys_covers_a_shard_that_an_unknown_master_has_taken(cluster: Cluster, commands: list[str]) -> None:
+    replies = [master.pipeline(*commands)[-1] for master in outdated_masters(cluster)]
+    found = [key for reply in replies for key in (reply[0] if "EXEC" in commands else reply)]
+    assert sorted(found) == sorted(cluster.keys)
+
+
+def test_reads_cover_a_master_that_is_missing_from_the_map_of_their_connection(cluster: Cluster) -> None:
+    cluster.lead("b", 0)
+    client = cluster.view("c", "CLUSTER SLOTS")
+    cluster.lead("a", 0)
+    pooled = cluster.view("b")  # it is newer than the map, so it has no former shards
+    assert client("RANDOMKEY") in cluster.keys
+    assert sorted(client("KEYS *") + pooled("KEYS *")) == sorted(scan(client) + scan(pooled)) == sorted(cluster.keys)
+
+
+@pytest.mark.slow
+def test_kept_connections_get_exact_replies_when_the_masters_have_settled(cluster: Cluster) -> None:
+    """The client reloads its slot map on a separate connection, as Lettuce does."""
+    masters = [cluster.view(name) for name in "ab"]
+    cluster.kill("c")
+    cluster.elect("b", 2)
+    cluster.run(0.3)
+    cluster.rejoin("c")
+    cluster.lead("c", 2)
+    masters.append(cluster.view("c"))
+    assert {key for master in masters for key in master("KEYS *")} == cluster.keys
+    cluster.run(SETTLE_S)
+    assert sorted(key for master in masters for key in master("KEYS *")) == sorted(cluster.keys)
+    assert [master([b"FUNCTION", b"LOAD", LIBRARY]) for master in masters] == [b"library"] * 3
+    assert [master("DBSIZE") for master in masters] == [5, 10, 5]
+
+
+@pytest.mark.slow
+def test_scan_and_flush_still_cover_former_shards_when_the_masters_have_settled(cluster: Cluster) -> None:
+    masters = outdated_masters(cluster)
+    cluster.run(SETTLE_S)
+    assert {key for master in masters for key in scan(master)} == cluster.keys
+    assert [master("FLUSHALL") for master in masters] == [b"OK", b"OK"]
+    assert cluster.keys == set()
+
+
+@pytest.mark.slow
+def test_a_later_change_does_not_bring_back_a_settled_one(cluster: Cluster) -> None:
+    lost, _ = outdated_masters(cluster)
+    cluster.run(SETTLE_S)
+    cluster.lead("a", 2)
+    assert len(lost("KEYS *")) == lost("DBSIZE") == 10
 
 
 def test_scripts_are_loaded_and_flushed_on_all_shards(cluster: Cluster) -> None:
@@ -232,6 +304,13 @@ def test_a_replica_reads_its_shards_and_refuses_to_flush_them(cluster: Cluster) 
     assert error_code(replica.pipeline("MULTI", "FLUSHALL")[-1]) == "READONLY"
     assert error_code(replica("EXEC")) == error_code(queued("EXEC")) == "EXECABORT"
     assert len(cluster.keys) == len(KEYS)
+
+
+def test_a_former_master_answers_keys_for_a_client_that_takes_it_for_a_master(cluster: Cluster) -> None:
+    kept = cluster.view("a")
+    expected = set(kept("KEYS *"))
+    cluster.lead("b", 0)
+    assert set(kept("KEYS *")) == set(cluster.view("a")("KEYS *")) >= expected
 
 
 def test_roles_match_cluster_nodes_in_the_cluster_view_only(cluster: Cluster) -> None:
@@ -283,13 +362,55 @@ def test_after_readonly_a_replica_serves_blocking_reads_and_transactions(cluster
     assert error_code(replica.pipeline("MULTI", "DEL k0{a}")[-1]) == "MOVED"
 
 
-def test_a_node_without_replicas_refuses_a_client_that_takes_it_for_a_master() -> None:
+def test_a_node_without_replicas_answers_reads_and_refuses_to_flush() -> None:
+    """Spring sends KEYS to every master, including those without slots."""
     with Cluster(nodes=4, replicas=1) as cluster:
         client = cluster.view("d")
-        for command in ("FLUSHALL", "DBSIZE", "SCAN 0", "KEYS *", "RANDOMKEY"):
-            assert error_code(client(command)) == "CLUSTERDOWN"
-        assert error_code(client("CLUSTER COUNTKEYSINSLOT 0")) == "MOVED"
-        assert client.pipeline("CLUSTER NODES", "DBSIZE")[-1] == 0  # as `redis-cli --cluster info` asks
+        assert client.pipeline("KEYS *", "SCAN 0", "RANDOMKEY") == [[], [b"0", []], None]
+        assert error_code(client("DBSIZE")) == "CLUSTERDOWN"
+        assert cluster.view("d", "CLUSTER NODES")("DBSIZE") == 0  # as `redis-cli --cluster info` asks
+        cluster.run(SETTLE_S)
+        assert client("DBSIZE") == 0
+        assert error_code(client("FLUSHALL")) == "CLUSTERDOWN"
+
+
+@pytest.mark.slow
+def test_a_restarted_node_without_replicas_lists_the_keys_that_it_may_have_had() -> None:
+    with Cluster(nodes=4, replicas=1) as cluster:
+        begin_move(cluster, "g", target=2)
+        finish_move(cluster)
+        cluster.kill("d")
+        cluster.rejoin("d")
+        assert set(cluster.view("d")("KEYS *")) == cluster.keys
+        assert cluster.view("d", "CLUSTER SLOTS")("KEYS *") == []
+        cluster.run(SETTLE_S)
+        assert cluster.view("d")("KEYS *") == []
+
+
+# --- commands that name a slot
+
+
+def keys_in_slot(client: SimWire, tag: bytes) -> int:
+    slot = slot_of(tag)
+    count, keys = client.pipeline(f"CLUSTER COUNTKEYSINSLOT {slot}", f"CLUSTER GETKEYSINSLOT {slot} 9")
+    assert count == len(keys)
+    return len(keys)
+
+
+def test_only_the_master_of_a_slot_and_the_listed_replicas_report_its_keys(cluster: Cluster) -> None:
+    cluster.run(0.3)  # until the followers have the keys
+    masters = [cluster.view(name) for name in "abc"]
+    assert [keys_in_slot(each, b"a") for each in masters] == [5, 0, 0]
+    assert [keys_in_slot(cluster.connect(name), b"a") for name in "abc"] == [5, 5, 5]
+    cluster.lead("b", 0)  # a becomes a replica
+    assert [keys_in_slot(each, b"a") for each in masters] == [5, 5, 0]
+    cluster.lead("a", 0)
+    assert [keys_in_slot(each, b"a") for each in masters] == [5, 0, 0]
+
+
+def test_a_master_without_a_replica_of_a_slot_reports_no_keys() -> None:
+    with Cluster(nodes=4, replicas=1) as cluster:
+        assert [keys_in_slot(cluster.view(name), b"a") for name in "abcd"] == [5, 0, 0, 0]
 
 
 # --- scripts
