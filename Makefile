@@ -136,7 +136,8 @@ ci-tools:
 
 tools: ci-tools
 	@.ci/node
-	@.ci/browser
+	@.ci/package chromium chromium
+	@.ci/package btrfs-progs mkfs.btrfs
 	@.ci/haproxy
 	@.ci/seaweedfs
 	@.ci/deploy $(PYTHON) all

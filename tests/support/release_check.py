@@ -38,11 +38,11 @@ ALWAYS_RUN = "tests/unit/test_docs.py::"  # it compares the manual with the whol
 PERMITTED_SKIPS = (
     # These need one version of Redis, and run in the target that has it.
     r"(?!test-redis-8)\S+: (redis-server in PATH is not 8\.8 or later|redis-server has no HSETEX)",
-    r"test-redis-8: redis-server is \S+: all facts are compared with 7\.0 only",
+    r"test-redis-8: redis-server is .*: all facts are compared with 7\.0 only",
     # The case does not apply.
     r"\S+: this engine scans in the order of the disk",
     # These depend on the kernel or the file system.
-    r"\S+: (this file system has no RWF_|Btrfs cannot be mounted here|needs root and mkfs\.btrfs)",
+    r"\S+: (this file system has no RWF_|Btrfs cannot be mounted here)",
     # Neither Debian 12 nor the scripts in .ci provide these programs.
     r"\S+: (kvrocks|memtier_benchmark) is not in PATH",
 )
