@@ -71,6 +71,10 @@ class MakeReplica(Protocol):
     ) -> Replica: ...
 
 
+def _removed_shards(cluster_map: ClusterMap) -> set[int]:
+    return {shard.id for shard in cluster_map.topology.shards if shard.is_removed}
+
+
 class ReplicaSet:
     """Owns one node's replicas. Creating it opens the storage of every replica, which can take long.
 
@@ -121,11 +125,12 @@ class ReplicaSet:
         self._create_at = NEVER  # no replica is created before this time
         self._dismissed_at: dict[int, int] = {}  # by shard: the highest index in a `Dismissal`
         self._uninvited: set[int] = set()  # shards whose replica is dropped if it is empty
-        removed = [shard.id for shard in cluster_map.topology.shards if shard.is_removed]
+        removed = _removed_shards(cluster_map)
+        self._newly_removed: set[int] = set()  # shards that were removed since the last tick
         for number in journal.logs.keys() & removed:
             journal.drop(number, removed_at=0)
             journal.flush_and_wait()
-        for number in (*journal.tombstones, *removed):
+        for number in (*journal.tombstones, *sorted(removed)):
             delete_directory(self._path(number), disk)
         for position, (number, shard_log) in enumerate(journal.logs.items(), 1):
             on_start_step(f"loading shard {number} ({position} of {len(journal.logs)})")
@@ -142,6 +147,7 @@ class ReplicaSet:
         """Passes a new cluster map to every shard. It creates and drops no replica, so it may be called at any time."""
         if cluster_map.has_changed and not self._map.has_changed:
             self._uninvited = set(self.replicas)
+        self._newly_removed |= _removed_shards(cluster_map) - _removed_shards(self._map)
         self._map, topology = cluster_map, cluster_map.topology
         self._update_remote_handles()
         for shard in topology.live_shards:
@@ -198,6 +204,11 @@ class ReplicaSet:
                 replica.handle.leadership.retire()
                 if not replica.handle.needs_replica and self._server.may_drop(number):
                     self._drop(number)
+        while self._newly_removed:
+            number = self._newly_removed.pop()
+            is_known = number in self._journal.logs or number in self._journal.tombstones
+            if not is_known and self._path(number).exists():  # it belongs to a journal that was lost
+                self._delete_files(number)
         for number, (sequence, step) in list(self._after_sync.items()):
             if self._journal.has_synced(sequence):
                 del self._after_sync[number]

@@ -26,6 +26,7 @@ from tests.sim.members import (
     write,
 )
 from tests.sim.mutations import finds
+from tests.sim.storage import edited
 
 pytestmark = pytest.mark.slow
 
@@ -40,6 +41,19 @@ def test_a_replica_that_was_down_during_its_removal_is_dropped():
         change_to(sim, "ef")
         sim.start("d")
         sim.run_until(lambda: not has_replica(sim, "d"), "d drops its replica", WAIT_S)
+
+
+def test_a_node_that_lost_its_journal_deletes_the_directory_of_a_shard_that_was_removed_meanwhile():
+    with Sim(nodes=3, shards=1) as sim:
+        sim.operate("ADD-SHARD 1")
+        with edited(sim, "c") as root:
+            for segment in root.glob("journal/*.journal"):
+                segment.unlink()
+        sim.operate("REMOVE-SHARD 1")
+        directory = sim["c"].disk.root / "shard-1"
+        assert directory.exists()
+        sim.start("c")
+        sim.run_until(lambda: not directory.exists(), "c deletes the directory", WAIT_S)
 
 
 @finds("old_dismissal_obeyed")
