@@ -18,10 +18,13 @@ from typing import Any, Final, Generic, TypeVar
 from respkv.net import resolver
 from respkv.net.listener import no_address_error, open_each
 from respkv.net.pending import PendingConnections
+from respkv.net.tls_steps import PacedHandshake, StepQueue
 
 HANDSHAKE_S: Final = 10.0  # for a client's TLS handshake
-HANDSHAKES_PER_ITERATION: Final = 4
-"""A TLS handshake takes milliseconds of the event loop, and clients that time out under overload all reconnect."""
+_ACCEPTS_MAX: Final = 32
+"""Per loop iteration. It far exceeds the handshakes, so that clients do not time out in the kernel's queue."""
+_ACCEPTS_MIN: Final = 4
+"""The same at the limit of pending connections, where each new one displaces another."""
 _RETRY_S: Final = 0.1
 _SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
@@ -49,14 +52,26 @@ async def bind(addresses: Sequence[str], port: int, backlog: int, *, option: str
 
 
 async def attach(
-    protocol: asyncio.BaseProtocol, sock: socket.socket, context: ssl.SSLContext | None, timeout_s: float
+    protocol: asyncio.BaseProtocol,
+    sock: socket.socket,
+    context: ssl.SSLContext | None,
+    timeout_s: float,
+    steps: StepQueue,
 ) -> None:
     """Passes an accepted socket to the event loop, with a TLS handshake if `context` is given. Raises OSError."""
-    async with asyncio.timeout(timeout_s):
-        # The loop gets its own socket object, which it closes.
-        await asyncio.get_running_loop().connect_accepted_socket(
-            lambda: protocol, socket.socket(fileno=sock.detach()), ssl=context
-        )
+    connect = asyncio.get_running_loop().connect_accepted_socket
+    sock = socket.socket(fileno=sock.detach())  # the loop gets its own socket object, which it closes
+    async with asyncio.timeout(timeout_s) as deadline:
+        if context is None:
+            await connect(lambda: protocol, sock)
+            return
+        handshake = PacedHandshake(protocol, context, steps, deadline)
+        with ExitStack() as on_error:
+            on_error.callback(handshake.done.cancel)
+            transport, _ = await connect(lambda: handshake, sock)
+            on_error.callback(transport.abort)
+            await handshake.done
+            on_error.pop_all()
 
 
 class HandshakeListener(Generic[_Protocol]):
@@ -102,7 +117,7 @@ class HandshakeListener(Generic[_Protocol]):
             self._loop.add_reader(sock.fileno(), self._accept, sock)
 
     def _accept(self, listening: socket.socket) -> None:
-        for _ in range(HANDSHAKES_PER_ITERATION):
+        for _ in range(min(max(_ACCEPTS_MIN, self._pending.unused), _ACCEPTS_MAX)):
             if not self._pending.has_room:
                 self._pending.trim()
                 return

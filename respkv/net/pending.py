@@ -29,6 +29,11 @@ class PendingConnections:
         return len(self._open) + len(self._closing)
 
     @property
+    def unused(self) -> int:
+        """How many connections can be added before one is closed."""
+        return self._limit() - len(self._open)
+
+    @property
     def has_room(self) -> bool:
         """Whether a descriptor is available for another connection."""
         return len(self) < self._limit() + CLOSING_MAX

@@ -23,7 +23,7 @@ from respkv.net import handshakes, shared_port
 from respkv.net.handshakes import HandshakeListener
 from respkv.net.listener import listen, listen_unix, serve
 from respkv.net.pending import PendingConnections
-from respkv.system import platform
+from respkv.net.tls_steps import StepQueue
 
 log = structlog.get_logger()
 
@@ -40,12 +40,19 @@ class ClientListeners:
     """All listening sockets for clients. `pending` counts the TLS handshakes on all but the Sentinel port."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, config: Live, accept: Accept, pending: PendingConnections
+        self,
+        loop: asyncio.AbstractEventLoop,
+        config: Live,
+        accept: Accept,
+        pending: PendingConnections,
+        now: Callable[[], float],
     ) -> None:
         self._loop = loop
         self._live = config
         self._accept = accept
         self._pending = pending
+        self._steps = StepQueue(now)
+        self._sentinel_steps = StepQueue(now)  # clients ask there before they reconnect
         self._listeners: list[_Listener] = []
         self._context: ssl.SSLContext | None = None
         self._shared = ExitStack()
@@ -98,13 +105,14 @@ class ClientListeners:
 
     def _serve_tls(self, sockets: Sequence[socket.socket], factory: _Factory, pending: PendingConnections) -> _Listener:
         assert self._context is not None
-        return HandshakeListener(sockets, pending, factory, self._handshake)
+        steps = self._steps if pending is self._pending else self._sentinel_steps
+        return HandshakeListener(sockets, pending, factory, partial(self._handshake, steps))
 
-    async def _handshake(self, protocol: asyncio.BaseProtocol, sock: socket.socket, _address: object) -> bool:
-        if platform.has_hung_up(sock.fileno()):  # it gave up in the listen queue
-            return False
+    async def _handshake(
+        self, steps: StepQueue, protocol: asyncio.BaseProtocol, sock: socket.socket, _address: object
+    ) -> bool:
         with suppress(OSError):
-            await handshakes.attach(protocol, sock, self._context, handshakes.HANDSHAKE_S)
+            await handshakes.attach(protocol, sock, self._context, handshakes.HANDSHAKE_S, steps)
             return True
         return False
 

@@ -146,7 +146,8 @@ class Node:
         startup.watch_address(config, core.maps)
         server = core.server
         self._connection_limit = ConnectionLimit(self.live, core.replicas.values(), lambda: len(core.topology.nodes))
-        self._listeners = ClientListeners(self._loop, self.live, server.connect, server.clients.capacity.pending)
+        pending = server.clients.capacity.pending
+        self._listeners = ClientListeners(self._loop, self.live, server.connect, pending, self._clock.now)
         self._use_tls(self._certificates.contexts)
         self._keep_running(self._sync_periodically())
         if endpoint is not None:

@@ -12,6 +12,7 @@ from typing import Any
 
 from respkv.net.handshakes import attach
 from respkv.net.tls import PeerTls
+from respkv.net.tls_steps import StepQueue
 from respkv.peers.handshake import TLS_RECORD
 from respkv.peers.link import Link
 from respkv.peers.link_failures import FailureLog, tls_failure
@@ -20,11 +21,12 @@ from respkv.peers.link_failures import FailureLog, tls_failure
 class Acceptor:
     """Turns accepted connections into links. `tls` may be replaced at any time, and applies to new connections."""
 
-    def __init__(self, tls: PeerTls, failures: FailureLog, handshake_s: float) -> None:
+    def __init__(self, tls: PeerTls, failures: FailureLog, handshake_s: float, steps: StepQueue) -> None:
         self.tls = tls
         self._loop = asyncio.get_running_loop()
         self._failures = failures
         self._handshake_s = handshake_s
+        self._steps = steps
 
     async def establish(self, link: Link, sock: socket.socket, address: Any) -> bool:
         """Attaches `link` to an accepted socket, and returns whether that has succeeded."""
@@ -38,7 +40,7 @@ class Acceptor:
                 self._failures.refused("the peer does not use TLS, but tls-cluster is yes on this node", address)
                 return False
         try:
-            await attach(link, sock, context, self._handshake_s)
+            await attach(link, sock, context, self._handshake_s, self._steps)
         except OSError as error:
             self._failures.refused(tls_failure(error).reason, address)
             return False

@@ -32,6 +32,7 @@ from respkv.net.handshakes import HandshakeListener, bind
 from respkv.net.listener import cannot_listen, connect
 from respkv.net.pending import PendingConnections
 from respkv.net.tls import PeerTls
+from respkv.net.tls_steps import StepQueue
 from respkv.peers.acceptor import Acceptor
 from respkv.peers.link import Link
 from respkv.peers.link_failures import ALIGN_TLS, FailureLog, LinkFailure, connect_failure, tls_failure
@@ -65,6 +66,7 @@ class Connector:
         failures: FailureLog,
         tunables: Tunables,
         *,
+        now: Callable[[], float],
         pending: PendingConnections,
         make_link: Callable[[str | None], Link],
         link_to: Callable[[str], Link | None],
@@ -75,7 +77,7 @@ class Connector:
         self._configured = {each.id: each for each in configured}
         self._failures = failures
         self._tunables = tunables
-        self._acceptor = Acceptor(tls, failures, tunables.link_handshake_s)
+        self._acceptor = Acceptor(tls, failures, tunables.link_handshake_s, StepQueue(now))
         self._pending = pending
         self._make_link = make_link
         self._link_to = link_to

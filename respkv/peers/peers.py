@@ -134,6 +134,7 @@ class Peers:
             tls,
             self.failures,
             tunables,
+            now=clock.now,
             pending=self.pending,
             make_link=partial(Link, self),
             link_to=self._link_to,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import uvloop
 
 from respkv.net.handshakes import HandshakeListener, attach, bind
 from respkv.net.pending import CLOSING_MAX, PENDING_MIN, PendingConnections
+from respkv.net.tls_steps import StepQueue
 from tests.support.clock import LONG_S
 from tests.support.wire import HOST
 
@@ -24,13 +26,14 @@ def open_descriptors() -> int:
 
 def test_a_burst_of_idle_connections_never_holds_more_descriptors_than_the_limit() -> None:
     pending, context, counts = PendingConnections(lambda: PENDING_MIN), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), []
+    steps = StepQueue(time.monotonic)
 
     def factory() -> asyncio.Protocol:
         counts.append(open_descriptors())
         return asyncio.Protocol()
 
     async def establish(protocol: asyncio.Protocol, sock: socket.socket, _address: object) -> bool:
-        await attach(protocol, sock, context, LONG_S)
+        await attach(protocol, sock, context, LONG_S, steps)
         return True
 
     async def scenario(stack: ExitStack) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -52,7 +53,9 @@ def test_a_port_of_another_program_is_refused(host: str, reuse_port: bool) -> No
 
 def make_listeners(port: int, **flags: str) -> ClientListeners:
     config = load(environ={}, flags={"shared-port": str(port)} | {k.replace("_", "-"): v for k, v in flags.items()})
-    return ClientListeners(asyncio.get_running_loop(), Live(config), lambda _: asyncio.Protocol(), PendingConnections())
+    return ClientListeners(
+        asyncio.get_running_loop(), Live(config), lambda _: asyncio.Protocol(), PendingConnections(), time.monotonic
+    )
 
 
 def test_the_port_opens_only_when_the_node_is_ready() -> None:

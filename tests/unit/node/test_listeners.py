@@ -7,6 +7,7 @@ import errno
 import itertools
 import socket
 import ssl
+import time
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -36,7 +37,9 @@ async def served_certificates(ports: list[int]) -> list[bytes]:
 
 def make_listeners(config: Config) -> listeners.ClientListeners:
     loop = asyncio.get_running_loop()
-    made = listeners.ClientListeners(loop, Live(config), lambda _: asyncio.Protocol(), PendingConnections())
+    made = listeners.ClientListeners(
+        loop, Live(config), lambda _: asyncio.Protocol(), PendingConnections(), time.monotonic
+    )
     made.use_tls(tls.load(config).clients)
     return made
 
