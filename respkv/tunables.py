@@ -136,6 +136,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The size of a replica's write history, which takes 8 bytes per written key and 16 per entry."""
     entry_replies_bytes_max: int = 1 << 20
     """Larger replies to a forwarded request are left out of its log entry."""
+    entry_reads_bytes_max: int = 64 << 10
+    """If the replies to a forwarded batch are larger, those that can be read again are left out of its log entry."""
     slow_run_s: float = 0.05
     """After this long, a run leaves its remaining commands to the next entry if possible. Raft heartbeats are then sent
     before those commands execute."""

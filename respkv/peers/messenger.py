@@ -31,8 +31,9 @@ class Messenger(Service):
         return list(self._peers.links)
 
     def protocol_of(self, peer: str) -> int:
-        """Returns the protocol revision of a connected peer."""
-        return self._peers.links[peer].greeting.protocol
+        """Returns the protocol revision of a peer, or 0 if it is not connected."""
+        link = self._peers.links.get(peer)
+        return 0 if link is None else link.greeting.protocol
 
     def can_send(self, node: str, message_type: type[Message]) -> bool:
         """Returns whether `node` is this one, or is connected and knows messages of this type."""

@@ -143,6 +143,7 @@ class Server(ServerComponents):
             cross_shard=self.cross_shard.hooks[shard],
             may_split_slots=self.capabilities.may_split_slots,
             limits_kept_replies=self.capabilities.limits_kept_replies,
+            protocol_of=self.messenger.protocol_of,
             may_mark=self.capabilities.has_markers,
             require_version=self.capabilities.require_version,
         )

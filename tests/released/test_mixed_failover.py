@@ -32,10 +32,13 @@ def test_watches_and_large_logged_replies_work_beside_a_released_node(released: 
 
 
 def check_large_logged_reply(follower: NodeProcess) -> None:
-    """The follower applies an entry with a larger reply than it would log itself."""
+    """The follower applies an entry with a larger reply than 0.6.0 would log, and gets a large read after a write."""
     with follower.client() as client:
         client.rpush("jobs", bytes(1_000_000))
         assert client.lpop("jobs") == bytes(1_000_000)
+        client.set("{page}", bytes(200_000))
+        for views in range(1, 20):  # the entry often arrives before the leader's response
+            assert client.pipeline().incr("{page}views").get("{page}").execute() == [views, bytes(200_000)]
 
 
 def watch_across(nodes: TestCluster, *leaders: NodeProcess) -> list[str]:

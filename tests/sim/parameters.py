@@ -208,6 +208,7 @@ def small_tunables(parameters: Parameters) -> Tunables:
         slow_run_s=parameters.slow_run_s,
         write_history_bytes_max=4 * mib,
         entry_replies_bytes_max=min(mib, Tunables().entry_replies_bytes_max),
+        entry_reads_bytes_max=min(mib // 16, Tunables().entry_reads_bytes_max),
         page_items_max=parameters.page_items,
         replication_message_bytes=parameters.message_bytes,
         replication_window_bytes=parameters.window_bytes,

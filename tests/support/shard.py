@@ -36,6 +36,7 @@ NO_SERVER = ServerHooks(
     cross_shard=SimpleNamespace(is_enabled=False, discard_execution=_ignore),
     may_split_slots=lambda: True,
     limits_kept_replies=lambda: True,
+    protocol_of=lambda _peer: 0,
     may_mark=lambda: True,
     require_version=lambda _version, _feature: None,
 )

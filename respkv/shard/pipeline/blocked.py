@@ -377,7 +377,8 @@ class BlockedClients:
         if machine is None:
             return
         for (node, number), reply in result.served:
-            machine.wait_queues.note(machine.applied, (node, number), encode_replies([reply], self._batcher.tunables))
+            encoded = encode_replies([reply], self._batcher.tunables.entry_replies_bytes_max)
+            machine.wait_queues.note(machine.applied, (node, number), encoded)
             if node == self._node:
                 self.complete(number, reply)
             else:

@@ -61,6 +61,8 @@ class ServerHooks:
     """Given the index of the log base, returns the index after which entries are kept for a backup, or None."""
     limits_kept_replies: Callable[[], bool]
     """See `Capabilities.limits_kept_replies`."""
+    protocol_of: Callable[[str], int]
+    """See `Messenger.protocol_of`."""
     may_mark: Callable[[], bool]
     """Returns whether the cluster version allows markers for unreadable keys (`respkv.storage.unreadable`)."""
 

@@ -44,7 +44,8 @@ learns its outcome from the leader's response, from the local log, or by an outc
 The log cannot tell once it is replaced by a snapshot or removed, or if the replies were too large for the entry.
 Entries can overtake the invalidations, events and holds that precede a response. While writes are observed, and for
 scripts, the replies in the log therefore lead to RESPONSE too, and are used in place of an unknown outcome.
-The same holds for a batch that shares a client with one in that state.
+The same holds for a batch that shares a client with one in that state, and if the log omits the reply to a read
+(`respkv.shard.pipeline.logged_replies`).
 A batch that another node forwarded here is refused instead of queued again, so that its sender retries it.
 Fewer replies than commands mean that the leader has cut the batch (`MayCut`); the other commands are queued again.
 """
@@ -64,7 +65,7 @@ from respkv.shard.pipeline import splitting
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.epochs import NEVER_REFUSED
 from respkv.shard.pipeline.leader_hint import LeaderHint
-from respkv.shard.protocol.entry import decode_replies
+from respkv.shard.protocol.entry import decode_replies, encode_replies, has_omitted_reply
 from respkv.shard.protocol.messages import REFUSED, ForwardResponse, Send
 from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.operations import REFUSED_OP
@@ -152,6 +153,11 @@ class ForwardedBatch:
     @property
     def expects_response(self) -> bool:
         return self.awaiting in _WITH_RESPONSE
+
+    @property
+    def lacks_logged_reply(self) -> bool:
+        """Whether one of its `logged_replies` was omitted."""
+        return has_omitted_reply(encode_replies(self.logged_replies or []))
 
     @property
     def is_queried(self) -> bool:
@@ -419,11 +425,15 @@ class InFlightBatches:
     def complete_forwarded(self, request: int, encoded: bytes) -> None:
         """Completes the forwarded batch number `request`, whose entry was applied and holds the `encoded` replies.
 
-        If its replies were too large for the entry, or must not overtake the leader's response, it waits for that.
+        If its replies are not all in the entry, or must not overtake the leader's response, it waits for that.
         """
         forward = self.forwards[request]
         replies = decode_replies(encoded, len(forward.batch.sinks))
-        if replies is None or (forward.awaiting is Awaiting.RESPONSE_OR_LOG and self._needs_response(forward.batch)):
+        if (
+            replies is None
+            or (forward.expects_response and has_omitted_reply(encoded))
+            or (forward.awaiting is Awaiting.RESPONSE_OR_LOG and self._needs_response(forward.batch))
+        ):
             forward.logged_replies = replies
             self._overtake_earlier(forward)
             self._advance([forward], _ON_LOG_LOST)
@@ -469,13 +479,21 @@ class InFlightBatches:
             self.answered(self.remove_forwarded(request), replies)
         return replies is not None
 
-    def reported_possibly_applied(self, request: int, replies: list[Any] | None) -> None:
-        """Handles a batch that a query did not rule out, and completes it if the query has found its `replies`."""
+    def reported_possibly_applied(self, request: int, replies: list[Any] | None, *, omits_reply: bool) -> bool:
+        """Handles a batch that a query did not rule out. Returns whether the query's `replies` have completed it.
+
+        If one is omitted and the response may still arrive, they are kept in case it does not.
+        """
         for number, earlier in self.forwards.items():
             if number < request and number not in self.forwards[request].batch.may_overtake:
                 earlier.is_overtaken = True
-        if replies is not None:
-            self.answered(self.forwards.pop(request), replies)
+        if replies is None:
+            return False
+        if omits_reply and self.forwards[request].expects_response:
+            self.forwards[request].logged_replies = replies
+            return False
+        self.answered(self.forwards.pop(request), replies)
+        return True
 
     def reported_not_applied(self, requests: list[int], has_leader_failed: Callable[[int], bool]) -> None:
         """Retries the batches that a query has ruled out, except those that precede a batch with an undecided outcome.
@@ -535,7 +553,9 @@ class InFlightBatches:
             if forward.is_queried:
                 continue
             if forward.awaiting is Awaiting.RESPONSE:
-                self._fail_unknown(request)
+                # The response of a leader that has transferred its leadership is still on its way.
+                if not (forward.lacks_logged_reply and self._leadership.was_transferred(forward.term)):
+                    self._fail_unknown(request)
                 continue
             # A leader that transferred its leadership did not hang. It refuses the batch, but that message travels on
             # another link than the new leader's first entry and can arrive after it.

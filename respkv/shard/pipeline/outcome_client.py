@@ -25,6 +25,7 @@ from respkv.shard.pipeline.blocked import BlockedClients
 from respkv.shard.pipeline.inflight import Awaiting, ForwardedBatch, InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reads import Reads
+from respkv.shard.protocol.entry import has_omitted_reply
 from respkv.shard.protocol.messages import APPLIED, NOT_APPLIED, Outcome, OutcomeQuery, OutcomeReport, Send
 from respkv.shard.protocol.validation import checked_replies
 from respkv.system.clock import Clock
@@ -230,13 +231,17 @@ class OutcomeClient:
         batch_replies = [_replies_of(outcome, len(batch.sinks), batch.replies_min) for outcome, batch in batches]
         client_replies = [_replies_of(outcome, 1) for outcome in report.clients]
 
-        for (request, status, _), replies in zip(outcomes, batch_replies, strict=True):
+        for (request, status, encoded), replies in zip(outcomes, batch_replies, strict=True):
             if status == NOT_APPLIED:
                 continue
-            self._inflight.reported_possibly_applied(request, replies)
+            if self._inflight.reported_possibly_applied(request, replies, omits_reply=has_omitted_reply(encoded)):
+                continue
             forward = queried[request]
-            will_respond = forward.expects_response and forward.term == report.transferred_term  # the former leader
-            if replies is None and not will_respond:  # they, or the whole entry, are missing from the log
+            if replies is None:  # they, or the whole entry, are missing from the log
+                may_respond = forward.term == report.transferred_term  # the former leader
+            else:  # the reply to a read is omitted
+                may_respond = not _has_leader_failed(report, forward.term)
+            if not (forward.expects_response and may_respond):
                 self._give_up_soon(forward)
         not_applied = [request for request, status, _ in outcomes if status == NOT_APPLIED]
         self._inflight.reported_not_applied(not_applied, partial(_has_leader_failed, report))

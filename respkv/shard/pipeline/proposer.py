@@ -6,7 +6,7 @@ changes nothing needs no entry (`respkv.shard.pipeline.unlogged`).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from respkv.keyspace.changes import Changes
@@ -18,6 +18,7 @@ from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientB
 from respkv.shard.pipeline.execution import Execution
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
+from respkv.shard.pipeline.logged_replies import OMITS_SINCE_PROTOCOL, omit_reads
 from respkv.shard.pipeline.unlogged import UnloggedReplies
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
 from respkv.shard.protocol.large_values import in_chunks
@@ -42,7 +43,7 @@ def served_origins(result: Result, tunables: Tunables, *, may_be_large: bool = T
     origins, total_bytes = [], 0
     for (node, number), reply in result.served:
         fits = (may_be_large and total_bytes < SERVED_BYTES_MAX) or size_of(reply) <= _SMALL_REPLY_BYTES
-        encoded = encode_replies([reply], tunables) if fits else b""
+        encoded = encode_replies([reply], tunables.entry_replies_bytes_max) if fits else b""
         total_bytes += len(encoded)
         origins.append(Origin(node, -number, encoded))
     return origins
@@ -114,7 +115,7 @@ class Proposer:
         result = self._runner.run(machine, now_ms, batches)
         if result is None:
             return
-        origins, changes = self._origins(batches), result.changes
+        origins, changes = self._origins(batches, result.writing_scripts), result.changes
         if not changes.batch.changes and self._skip_entry(machine, batches, origins, result):
             return
         if result.served:
@@ -166,17 +167,22 @@ class Proposer:
         self._inflight.proposed(index, Proposal(self._group.term, now_ms, batches, columns, result))
         self.proposed += 1
 
-    def _origins(self, batches: list[ClientBatch]) -> list[Origin]:
+    def _origins(self, batches: list[ClientBatch], writing_scripts: Collection[int] = ()) -> list[Origin]:
         """Returns the forwarding node, request id and encoded replies of each forwarded batch.
 
         They are stored in the log entry, where the forwarding node finds them in its own replica or by an outcome
-        query. Replies that are too large are omitted; that node then waits for the leader's response.
+        query. Replies that are too large are left out; that node then waits for the leader's response.
         """
-        origins = []
+        origins, first, tunables = [], 0, self._tunables
         for batch in batches:
             if batch.origin is not None and not (batch.turn_s and _is_repeatable(batch)):
-                encoded = encode_replies(batch.replies, self._tunables)
-                if batch.replies and not encoded:
-                    batch.callers[0].on_replies_omitted()
+                replies, bytes_max = batch.replies, tunables.entry_replies_bytes_max
+                encoded = encode_replies(replies, min(tunables.entry_reads_bytes_max, bytes_max))
+                if replies and not encoded:
+                    if self._hooks.protocol_of(batch.origin.node) >= OMITS_SINCE_PROTOCOL:
+                        replies = omit_reads(batch, {position - first for position in writing_scripts})
+                    if not (encoded := encode_replies(replies, bytes_max)):
+                        batch.callers[0].on_replies_omitted()
                 origins.append(Origin(batch.origin.node, batch.origin.request, encoded))
+            first += len(batch.sinks)
         return origins

@@ -5,8 +5,9 @@ An entry is a zero byte followed by the MessagePack array `[now_ms, origins, wri
 - `now_ms`: the timestamp that the leader gave the entry, in Unix milliseconds. Key expiry is judged by it.
 - `origins`: the forwarded requests that the entry executes, as `[node, request, replies]`. A node thus learns the
   outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.peers.codec`, and
-  is empty if it would exceed `entry_replies_bytes_max`. `request` is the number that `node` gave the request. If the
-  entry completes a blocking command such as BLPOP, `request` is instead the negated number of the blocked client.
+  is empty if it would exceed `entry_replies_bytes_max`. An error may replace the reply to a large read
+  (`respkv.shard.pipeline.logged_replies`). `request` is the number that `node` gave the request. If the entry completes
+  a blocking command such as BLPOP, `request` is instead the negated number of the blocked client.
 - `writes`: records in columns, as `[0, buckets, keys, sizes, records, fields]` (`storage.batch.Columns`). `records` is
   the concatenation of the records, and `sizes` has their lengths. `fields` has each record's expiry time, or a marker
   for a deletion or a flush. Plain SETs appear as the client's node encoded them, without `fields`.
@@ -23,6 +24,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
+from respkv import errors
 from respkv.keyspace.system import BUCKETS
 from respkv.peers import codec
 from respkv.raft import chunking
@@ -30,11 +32,14 @@ from respkv.reply_limit import ELEMENT_BYTES, size_of
 from respkv.shard.protocol.runs import Puts
 from respkv.storage.batch import Columns
 from respkv.storage.record import DELETING_TYPES, HEADER_BYTES, MARKER, OVERHEAD_BYTES, TRAILER_BYTES, Record
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.tunables import DEFAULT_TUNABLES
 
 FORMAT: Final = 2
 """The version of the entry format. All replicas of a shard must use the same one."""
 _MARK: Final = b"\0\x93"  # the zero byte, and MessagePack's header for an array of three
+OMITTED_REPLY: Final = errors.timeout("the reply to this read was lost")
+"""What an entry holds in place of an omitted reply. Other nodes recognize it by its text, so that never changes."""
+_OMITTED: Final = codec.encode(OMITTED_REPLY)
 
 
 class Written(msgspec.Struct, array_like=True, tag=0, gc=False):
@@ -164,13 +169,17 @@ def records_in_log(log: list[tuple[bytes, int, int]], applied: int, key: bytes) 
     return []
 
 
-def encode_replies(replies: list[Any], tunables: Tunables = DEFAULT_TUNABLES) -> bytes:
-    """Encodes replies for `Origin.replies`. Returns empty bytes if there are no replies or they are too large."""
-    bytes_max = tunables.entry_replies_bytes_max
+def encode_replies(replies: list[Any], bytes_max: int = DEFAULT_TUNABLES.entry_replies_bytes_max) -> bytes:
+    """Encodes replies for `Origin.replies`. Returns empty bytes if there are no replies or they exceed `bytes_max`."""
     if not replies or size_of(replies) > (1 + ELEMENT_BYTES) * bytes_max:  # an element needs at least a byte
         return b""
     encoded = codec.encode(replies)
     return encoded if len(encoded) <= bytes_max else b""
+
+
+def has_omitted_reply(encoded: bytes) -> bool:
+    """Whether encoded replies contain `OMITTED_REPLY`, or a value with its bytes, which is harmless."""
+    return _OMITTED in encoded
 
 
 def decode_replies(encoded: bytes, count: int) -> list[Any] | None:

@@ -122,6 +122,7 @@ class Result:
     served: list[Served] = field(default_factory=list)  # the blocked clients that the execution served
     deliveries: Sequence[Delivery] = ()
     script_flushes: list[ScriptFlush] = field(default_factory=list)  # to be logged
+    writing_scripts: set[int] = field(default_factory=set)  # the positions of the scripts that may have written
 
 
 class SharedState(NamedTuple):
@@ -433,9 +434,11 @@ class Executor:
             reply = self._run_with_lookups(db, spec, args) if does_lookups(spec) else self._call(db, spec, args)
         if type(reply) not in SCALARS:
             reply = bounded(args, reply, db.tunables)
-        if args[0] in _FLUSHES and isinstance(result := self._counts, Result) and not isinstance(reply, RespError):
-            flush = ScriptFlush(len(result.replies), args[0].decode().lower(), db.number, self.scripts.host.user)
-            result.script_flushes.append(flush)
+        if not spec.is_readonly and isinstance(result := self._counts, Result):
+            result.writing_scripts.add(len(result.replies))
+            if args[0] in _FLUSHES and not isinstance(reply, RespError):
+                flush = ScriptFlush(len(result.replies), args[0].decode().lower(), db.number, self.scripts.host.user)
+                result.script_flushes.append(flush)
         return reply
 
     # -- internal operations

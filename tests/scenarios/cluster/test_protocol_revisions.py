@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-
 from respkv.net.schema import PROTOCOL_REVISION, Message
 from respkv.shard.protocol.messages import SHAPES
 from tests.sim.cluster import Sim
@@ -22,6 +20,7 @@ KINDS = {
     },
     1: {27, 57, 58, 59, 62, 63, *range(71, 75), 78, 182},
     2: {28, 29},
+    3: set(),  # a node awaits the response if its logged replies omit a read
 }
 
 
@@ -29,8 +28,7 @@ def test_every_kind_that_a_node_handles_declares_its_revision():
     with Sim(nodes=1) as sim:
         handlers = sim["a"].core._handlers
         types = SHAPES | {each.__struct_config__.tag: each for each in handlers._services}
-        declared = defaultdict(set)
+        declared = {revision: set() for revision in range(PROTOCOL_REVISION + 1)}
         for kind in handlers._handlers:
             declared[types.get(kind, Message).since_protocol].add(kind)
     assert declared == KINDS
-    assert max(KINDS) == PROTOCOL_REVISION

@@ -5,10 +5,16 @@ import pytest
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.peers.messages import Greeting
 from respkv.shard.overload.costs import signature_of
-from respkv.shard.protocol.messages import FORWARDED
+from respkv.shard.protocol.entry import OMITTED_REPLY
+from respkv.shard.protocol.messages import FORWARD, FORWARDED
+from tests.scenarios.shard.support import last_index
 from tests.sim.cluster import Sim
 
 JOB = bytes(100_000)
+PAGE = b"p" * 200_000
+LOST = OMITTED_REPLY.text
+READING_SCRIPT = ["EVAL", "return redis.call('GET', KEYS[1])", "1", "page"]
+POPPING_SCRIPT = ["EVAL", "return redis.call('LPOP', 'jobs')", "1", "undeclared"]
 
 
 @pytest.mark.parametrize(("protocol", "is_logged"), [(1, False), (2, True)])
@@ -34,3 +40,130 @@ def test_a_turn_that_only_reads_is_repeated_instead_of_logged():
         lost.release()
         sim.kill("a")
         assert reader.reply() == [b"first", b"second"]
+
+
+@pytest.fixture
+def sim():
+    """Node a leads, b has a replica, and d has none."""
+    with Sim(nodes=4) as sim:
+        sim.call("a", ["SET", "page", PAGE])
+        sim.call("a", ["RPUSH", "jobs", JOB])
+        yield sim
+
+
+def replies(client, count):
+    """Returns the next replies, with the text of each error in its place."""
+
+    def plain(reply):
+        if isinstance(reply, list):
+            return list(map(plain, reply))
+        return str(reply) if isinstance(reply, Exception) else reply
+
+    return [plain(client.reply()) for _ in range(count)]
+
+
+def logged_bytes(sim, after):
+    log = sim.replica("c").group.log
+    return sum(len(command) for command, _, _ in log[after + 1 - log.base_index :])
+
+
+def send_without_response(sim, name, *commands):
+    """Returns the client, and the hold that has the leader's response, once the replicas have applied the batch."""
+    held, client = sim.hold(FORWARDED), sim.send(name, *commands)
+    sim.run_until(lambda: held.messages)
+    sim.wait_caught_up()
+    return client, held
+
+
+# The commands, their replies, and the replies if the leader's response is lost.
+READS = {
+    "pipeline": (["INCR n", "GET page", "GET n"], [1, PAGE, b"1"], [1, LOST, b"1"]),
+    "transaction": (
+        ["MULTI", "INCR n", "GET page", "EXEC"],
+        [b"OK", b"QUEUED", b"QUEUED", [1, PAGE]],
+        [b"OK", b"QUEUED", b"QUEUED", [1, LOST]],
+    ),
+    "script": (["INCR n", READING_SCRIPT], [1, PAGE], [1, LOST]),
+    "after a write of the key": (["PERSIST page", "INCR n", "GET page"], [0, 1, PAGE], [0, 1, LOST]),
+}
+
+
+@pytest.mark.parametrize("name", "bd")
+@pytest.mark.parametrize("case", READS)
+def test_a_large_read_is_not_logged_and_its_reply_comes_with_the_response(sim, name, case):
+    commands, expected, _ = READS[case]
+    before = last_index(sim, "a")
+    client, held = send_without_response(sim, name, *commands)
+    sim.run(2)  # d has asked the replicas for the outcome
+    held.release()
+    assert replies(client, len(commands)) == expected
+    assert 0 < logged_bytes(sim, before) < 1000
+
+
+@pytest.mark.parametrize("name", "bd")
+@pytest.mark.parametrize("fault", ["killed", "silent", "reconnected"])
+@pytest.mark.parametrize("case", ["pipeline", "transaction", "script"])
+@pytest.mark.ci_cases(6)
+@pytest.mark.slow
+def test_only_the_large_read_fails_if_the_response_is_lost(sim, name, fault, case):
+    commands, _, expected = READS[case]
+    client, held = send_without_response(sim, name, *commands)
+    held.discard()
+    if fault == "killed":
+        sim.kill("a")
+    elif fault == "silent":
+        sim.isolate("a")
+    else:
+        sim.reconnect("a", name)
+    assert replies(client, len(commands)) == expected
+    assert sim.call(name, "GET n") == b"1"
+
+
+@pytest.mark.parametrize("name", "bd")
+def test_a_large_read_survives_a_leadership_transfer_that_overtakes_its_response(sim, name):
+    client, held = send_without_response(sim, name, "INCR n", "GET page")
+    sim.transfer(0, "c")
+    sim.run(2)
+    held.release()
+    assert replies(client, 2) == [1, PAGE]
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [
+        (["LPOP jobs", *["GET page"] * 6], [JOB, *[LOST] * 6]),
+        (["MULTI", "LPOP jobs", "GET page", "EXEC"], [b"OK", b"QUEUED", b"QUEUED", [JOB, LOST]]),
+        (["MULTI", "LRANGE jobs 0 -1", "DEL jobs", "EXEC"], [b"OK", b"QUEUED", b"QUEUED", [[JOB], 1]]),
+        (["INCR n", "GET page", "DEL page"], [1, PAGE, 1]),
+        (["INCR n", "GET page", "SET page new"], [1, PAGE, b"OK"]),
+        ([READING_SCRIPT, POPPING_SCRIPT], [LOST, JOB]),
+    ],
+    ids=["pop", "pop in a transaction", "read and delete in a transaction", "deleted", "overwritten", "script"],
+)
+def test_a_reply_that_cannot_be_read_again_survives_the_loss_of_the_leader(sim, commands, expected):
+    client, held = send_without_response(sim, "b", *commands)
+    held.discard()
+    sim.kill("a")
+    assert replies(client, len(commands)) == expected
+
+
+def test_a_popping_script_is_recognized_behind_another_batch_of_its_entry(sim):
+    forwards = sim.hold(FORWARD)
+    other, worker = sim.send("c", "INCR n", "INCR n"), sim.send("b", POPPING_SCRIPT)
+    sim.run_until(lambda: len(forwards.messages) == 2)
+    forwards.messages.sort(key=lambda each: each[0] == "b")
+    held, before = sim.hold(FORWARDED, targets="b"), last_index(sim, "a")
+    forwards.release()
+    assert other.outcomes() == [1, 2]
+    assert last_index(sim, "a") == before + 1
+    held.discard()
+    sim.kill("a")
+    assert worker.reply() == JOB
+
+
+def test_nothing_is_omitted_for_a_node_of_an_earlier_release(sim):
+    sim["b"].greeting = Greeting(NEWEST_VERSION, protocol=2)
+    client, held = send_without_response(sim, "b", "INCR n", "GET page")
+    held.discard()
+    sim.kill("a")
+    assert replies(client, 2) == [1, PAGE]

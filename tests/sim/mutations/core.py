@@ -487,7 +487,7 @@ def requests_divided(replace: Replace) -> None:
         batch.runs, batch.sinks = [Ops(run.commands[1:])], batch.sinks[1:]
         return [first]
 
-    def origins(self: Proposer, batches: list[ClientBatch]) -> list[Origin]:
+    def origins(self: Proposer, batches: list[ClientBatch], *_scripts: Any) -> list[Origin]:
         return [Origin(batch.origin.node, batch.origin.request, b"") for batch in batches if batch.origin is not None]
 
     replace(Proposer, "_origins", origins)

@@ -9,15 +9,27 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from unittest.mock import ANY
 
 import hiredis
 
 from respkv import errors
 from respkv.server.clients.connection import Connection
+from respkv.shard.protocol.entry import OMITTED_REPLY
 from respkv.shard.protocol.migration import outdated_routing
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import FOREVER, Operation
-from tests.sim.checks.model import BLOCKING, CLEARS, SCRIPTS, TRANSACTIONS, Failure, commands_of, keys_of, reply_of
+from tests.sim.checks.model import (
+    BLOCKING,
+    CLEARS,
+    READS,
+    SCRIPTS,
+    TRANSACTIONS,
+    Failure,
+    commands_of,
+    keys_of,
+    reply_of,
+)
 from tests.sim.checks.watch_check import WatchedExec
 from tests.sim.sockets import Transport
 
@@ -243,7 +255,7 @@ class Client:
             self._complete(operation, result)
         elif isinstance(result, list):
             results = [
-                reply_of(words, reply, error=isinstance(reply, Exception))
+                ANY if _is_omitted(words, reply) else reply_of(words, reply, error=isinstance(reply, Exception))
                 for words, reply in zip(commands_of(operation.args), result, strict=True)
             ]
             if is_guarded:
@@ -258,6 +270,11 @@ class Client:
             operation.complete(now, Failure("EXECABORT"))
         else:
             raise Broken(f"a transaction that watches nothing was aborted: {operation}")
+
+
+def _is_omitted(args: Sequence[bytes], reply: Any) -> bool:
+    """Whether the reply to a read in a transaction was lost with the leader's response."""
+    return args[0] in READS and isinstance(reply, Exception) and str(reply) == OMITTED_REPLY.text
 
 
 def check_corruption_error(world: World, error: Exception, sent_at: float) -> None:

@@ -12,7 +12,6 @@ from respkv.shard.pipeline.callers import Caller
 from respkv.shard.pipeline.inflight import LEADERS_MAX, Awaiting, InFlightBatches, Proposal
 from respkv.shard.protocol.entry import encode_replies
 from respkv.shard.protocol.runs import Ops
-from respkv.tunables import Tunables
 
 TERM, DEADLINE = 3, 1.0
 TOO_LARGE = b""  # an entry's placeholder for replies that do not fit
@@ -142,7 +141,7 @@ def test_an_overdue_proposal_is_never_retried():
     assert (node.inflight.queue, node.inflight.pending_bytes) == ([], 0)
 
 
-@pytest.mark.parametrize("replies", [encode_replies([1], Tunables()), TOO_LARGE])
+@pytest.mark.parametrize("replies", [encode_replies([1]), TOO_LARGE])
 def test_a_lost_batch_is_not_retried_after_a_later_one_was_applied(replies):
     node = Node()
     first = node.forward(1)

@@ -1,0 +1,64 @@
+"""Chooses which replies to a forwarded batch the leader writes to the log.
+
+Logged replies survive the loss of the leader's response, but every replica writes them to its journal. So if those of a
+batch are large, the ones that a client can read again are *omitted*: the log has `OMITTED_REPLY` in their place. The
+forwarding node then waits for the response. Only if that is lost does it use the logged replies, and an omitted read
+fails with `-TIMEOUT`. The node does not repeat the read, which could then see later writes of its own client.
+
+A reply can be read again if its command wrote nothing, and no later command of the batch writes one of its keys, as in
+`GET job`, `DEL job`. The commands of a transaction are judged one by one, and a script as a whole.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any, Final
+
+from respkv.commands.core.table import COMMANDS
+from respkv.reply_limit import size_of
+from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.protocol.entry import OMITTED_REPLY
+from respkv.shard.protocol.operations import can_read, keys_of
+from respkv.shard.protocol.runs import AS_OP, LargePut, Puts, command_of, sent_by
+from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, transaction_of
+from respkv.shard.state.scripts import runs_scripts
+
+OMITS_SINCE_PROTOCOL: Final = 3
+"""Nothing is omitted for a node of an earlier protocol revision, which would not wait for the response."""
+SHORT_REPLY_BYTES: Final = 1 << 10
+"""A reply up to this size is never omitted, so that other clients' large reads do not make it fail."""
+
+
+def omit_reads(batch: ClientBatch, writing_scripts: Collection[int]) -> list[Any]:
+    """Returns the replies to an executed batch, with `OMITTED_REPLY` in place of those that can be read again.
+
+    `writing_scripts` has the positions of the batch's commands in which a script may have written.
+    """
+    replies, position = list(batch.replies), len(batch.replies)
+    written_later: set[bytes] = set()
+    for run in reversed(batch.runs):
+        if isinstance(run, Puts):
+            written_later.update(run.keys)
+        elif isinstance(run, LargePut):
+            written_later.add(run.key)
+        else:
+            for args in reversed(run.commands):
+                position -= 1
+                replies[position] = _logged(args, replies[position], position in writing_scripts, written_later)
+    return replies
+
+
+def _logged(args: list[bytes], reply: Any, scripts_write: bool, written_later: set[bytes]) -> Any:
+    """Returns what the log holds in place of `reply`. Adds the keys that the command may write to `written_later`."""
+    database, words = command_of(args)
+    if words[0] == AS_OP:
+        args = sent_by(database, b"", words := words[2:])
+    if words[0] == EXEC_OP and type(reply) is list:
+        commands, reply = transaction_of(words).commands, list(reply)
+        for position in reversed(range(len(commands))):
+            reply[position] = _logged(commands[position], reply[position], scripts_write, written_later)
+    elif not (can_read(args) or (words[0] in COMMANDS and runs_scripts(words) and not scripts_write)):
+        written_later.update(keys_of(args))
+    elif words[0] != WATCH_OP and size_of(reply) > SHORT_REPLY_BYTES and written_later.isdisjoint(keys_of(args)):
+        return OMITTED_REPLY
+    return reply
