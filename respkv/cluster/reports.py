@@ -73,7 +73,6 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         syncs_every_write: its `appendfsync` is `always`. Releases up to 0.4.0 omit it.
         unindexed_keys: about how many keys its replica of the migration's target should index before the handover.
         restarted_queries: the number of its running search queries that an earlier handover has started again.
-        is_overloaded: it holds more costly commands than a handover could wait for.
         shard_sizes, transfer_sizes: during a change, the size (`respkv.control.planning.progress`) of its replica of
             each shard, and of its part of each transfer, by position. Releases up to 0.5.0 omit them.
         redis_version: its option `redis-version`, unless that has the default value.
@@ -102,7 +101,6 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     stale_reads: tuple[int, ...] = ()
     syncs_every_write: bool | None = None
     unindexed_keys: int = 0
-    is_overloaded: bool = False
     restarted_queries: int = 0
     shard_sizes: dict[int, int] = {}
     transfer_sizes: dict[int, int] = {}

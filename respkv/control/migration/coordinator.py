@@ -157,9 +157,6 @@ class HandoverCoordinator:
         if (busy := _busy_shard(migration, view)) is not None:
             self.problem = f"a script or a slow command is running on shard {busy}"
             return None
-        if overloaded := sorted(node for node, each in view.reports.items() if each.is_overloaded):
-            self.problem = f"expensive commands are queued on {', '.join(overloaded)}; `respkv top` names their clients"
-            return None
         if reason := self._index_wait.reason(migration, view, self._now()):
             self.problem = reason
             return None

@@ -18,7 +18,7 @@ from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ShardReport
 from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.coordinator import HandoverCoordinator, move_of
-from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, Send, affected_shards
+from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, Send
 from respkv.control.migration.sizes import StepSizes
 from respkv.control.migration.stats import MigrationStats
 from respkv.control.planning import steps
@@ -268,13 +268,11 @@ class Migrations(Service):
             return report
         shards = tuple(self._extend_shard_report(each, self._migration) for each in report.shards)
         indexes = self._target_indexes(self._migration)
-        affected = [self._handles[shard] for shard in affected_shards(self._migration)]
         return replace(
             report,
             shards=shards,
             handover_problem=self._coordinator.problem,
             unindexed_keys=0 if indexes is None else indexes.unindexed_keys,
-            is_overloaded=any(each.turns.holds_more_than(each.tunables.handover_first_limit_s) for each in affected),
             restarted_queries=self._gate.restarted_queries,
         )
 

@@ -37,16 +37,6 @@ def test_client_kill_drops_held_commands(sim):
 
 
 @pytest.mark.slow
-def test_a_handover_does_not_make_other_clients_wait_for_held_commands(sim):
-    client = sim.send("b", *PAIR * 200)
-    sim.operate("ADD-SHARD 1", wait=False)
-    sim.run(6)
-    assert not sim.events("gate_closed")
-    assert client.replies(400)[-1] == 200
-    sim.run_until("handover_committed")
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("node", "ab")
 def test_cheap_pipelines_do_not_prolong_contention(sim, node):
     sim.handle(node).budget.note_contention()
