@@ -12,7 +12,6 @@ from respkv.config.live import Live
 from respkv.control.planning.migration import moved_slots
 from respkv.keyspace.collections.encodings import LIMITS, Encodings
 from respkv.keyspace.hash_slot import slot_of
-from respkv.keyspace.suspension import SLICE_S
 from respkv.server.auth import users
 from respkv.server.clients import slow_path
 from respkv.server.clients.connection import Connection
@@ -281,7 +280,7 @@ class Server(ServerComponents):
 
     def end_iteration(self) -> None:
         """Writes all replies that this loop iteration has completed, and schedules another one if work is left."""
-        self.budget.left_s, self.budget.costly_reads_s = ITERATION_S, SLICE_S  # resumed backlogs use the next budget
+        self.budget.left_s = ITERATION_S  # resumed backlogs use the next budget
         self.writer.flush_scheduled()
         self.send_replies()
         if self.runner.arrived or self.shares.waiting:

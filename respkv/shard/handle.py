@@ -469,7 +469,7 @@ class ShardHandle:
         self._outcome_client.tick(now)
         self.throttle.tick(now)
         self.inflight.fail_overdue(now, self._unavailable)
-        self.turns.tick(now, self._unavailable)
+        self.turns.tick(now, self.leadership.leader(), self._unavailable)
         self.reads.tick(now, self._unavailable)
         self.blocked.expire(now)
         self.blocked.retry_restores()
@@ -619,7 +619,7 @@ class ShardHandle:
 
 def wake_waiting_reads(handles: Iterable[ShardHandle]) -> None:
     for handle in handles:
-        if handle.reads.waiting:
+        if handle.reads.waiting or handle.inflight.held:
             handle.wake()
 
 

@@ -56,7 +56,7 @@ def _client_nodes(sim, via):
 
 
 @contextmanager
-def _counting(sim, client_nodes):
+def counting(sim, client_nodes):
     """Yields the calls and the instructions of the block."""
     calls, instructions = Counter(), Counter()
     roles = dict.fromkeys(sim.leaders, "leader") | dict.fromkeys(client_nodes, "client")
@@ -101,7 +101,7 @@ def measure(template, fill, profile, clients, pipeline, nodes, shards, via="lead
             _exchange(wires, setup, pipeline if setup == fill else 1)
         _exchange(wires, template, pipeline, turn=1)
         before = _log_entries(sim, shards)
-        with _counting(sim, client_nodes) as counted:
+        with counting(sim, client_nodes) as counted:
             commands = sum(_exchange(wires, template, pipeline, turn) for turn in range(2, 2 + rounds))
         return commands, _log_entries(sim, shards) - before, *counted
 
@@ -116,7 +116,7 @@ def measure_request(request, setup, shards):
     ):
         clients.run(traffic.preparation())
         turns, before = traffic.turns(ROUNDS), _log_entries(sim, shards)
-        with _counting(sim, node) as counted:
+        with counting(sim, node) as counted:
             clients.run(turns)
         return ROUNDS * setup.clients, _log_entries(sim, shards) - before, *counted
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from respkv import errors
@@ -20,7 +19,6 @@ from respkv.reply_limit import size_of
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
 from respkv.shard.handle import ShardHandle
-from respkv.shard.overload.costs import is_cheap
 from respkv.shard.pipeline.callers import Caller, Entrance
 from respkv.shard.state.settings import LookupCounts
 from respkv.storage.engine import LargeValueReader
@@ -97,8 +95,7 @@ def read_local(
         if keys is None and (large_value := machine.large_value(args)) is not None:
             return LargeValue(large_value)
         if handle.budget.is_contended:
-            run = partial(machine.read, args) if keys is None else partial(machine.answer, spec, args, keys, now)
-            return handle.budget.read(args, run)
+            handle.budget.check_read(args)
         return machine.read(args) if keys is None else machine.answer(spec, args, keys, now)
     except ReadTooSlow:
         handle.budget.note_slow_read(args)
@@ -120,10 +117,10 @@ def read_together(reads: Sequence[tuple[ShardHandle, Spec, list[bytes]]], now: f
         machine = handle.machine
         if machine is None or handle.lease.lease_until <= now:
             break
-        if handle.budget.is_contended and not is_cheap(args):  # it may need a turn
-            break
         counted.setdefault(machine.lookups, (machine.lookups.hits, machine.lookups.misses))
         try:
+            if handle.budget.is_contended:
+                handle.budget.check_read(args)
             replies.append(machine.answer(spec, args, args[spec.key_slice], now))
         except (Damaged, ReadNeedsLog, RespError):
             break

@@ -70,7 +70,8 @@ class TimeSlices:
         if not self.waiting:
             self._took_s.clear()
             return
-        for connection in self._line.to_drop(self._costs(), attrgetter("has_departed")):
+        self._line.observe(self._costs())
+        for connection in self._line.to_drop(self.waiting, attrgetter("has_departed")):
             connection.drop_later_commands()
             self._resume(connection)
 

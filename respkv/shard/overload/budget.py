@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
-from respkv.keyspace.suspension import READ_S, SLICE_S, ReadTooSlow
-from respkv.reply import Reply
-from respkv.shard.overload.costs import Costs, OnCost, Signature, delivery_s, signature_of
+from respkv.keyspace.suspension import READ_S, ReadTooSlow
+from respkv.shard.overload.costs import Costs, OnCost, Signature, signature_of
 from respkv.shard.overload.line import LineStats
 from respkv.system.clock import Clock
 
@@ -22,12 +21,10 @@ class Budget:
 
     Attributes:
         left_s: what remains of this iteration's budget. Whoever works for clients subtracts its time.
-        costly_reads_s: the part of it that may go to reads which are known to be costly. Others wait for a turn.
     """
 
     def __init__(self, clock: Clock) -> None:
         self.left_s = ITERATION_S
-        self.costly_reads_s = SLICE_S
         self.is_contended = False
         self.costs = Costs()
         self.stats = LineStats()
@@ -53,22 +50,16 @@ class Budget:
             self.is_contended = False
             self.costs.clear()
 
-    def read(self, args: list[bytes], run: Callable[[], Reply], on_cost: OnCost | None = None) -> Reply:
-        """On a contended node, calls `run`, which executes the read `args` outside an execution, and notes its cost.
-
-        Raises ReadTooSlow instead if the read has to wait for a turn.
-        """
-        if (signature := signature_of(args)) is None:
-            return run()
-        expected_s, began_at = self.costs.of_signature(signature), self.now()
-        if expected_s > self.costly_reads_s:
+    def check_read(self, args: list[bytes]) -> float:
+        """Returns the expected cost of a read. Raises ReadTooSlow instead if an attempt would probably do so."""
+        if (cost_s := self.costs.of(args)) > READ_S:
             raise ReadTooSlow
-        self.costly_reads_s -= expected_s
-        reply = run()
-        cost_s = self.now() - began_at + delivery_s(reply)
-        if self.costs.note(signature, cost_s) and on_cost is not None:
+        return cost_s
+
+    def note_cost(self, args: list[bytes], cost_s: float, on_cost: OnCost, *, is_in_turn: bool = False) -> None:
+        """Records the measured cost of a command. `on_cost` tells the command's node, unless that expects no cost."""
+        if (signature := signature_of(args)) is not None and (self.costs.note(signature, cost_s) or is_in_turn):
             on_cost(signature, cost_s)
-        return reply
 
     def note_slow_read(self, args: list[bytes], on_cost: OnCost | None = None) -> None:
         """Notes a read that has raised ReadTooSlow, so that no route tries it again outside an execution."""

@@ -10,17 +10,19 @@ A wrong prediction affects only the order in which senders are served, and the c
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import cache
-from typing import Final, NamedTuple
+from itertools import compress, count
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from respkv.commands.core.table import COMMANDS
-from respkv.keyspace.system import client_key
-from respkv.reply import LargeBulk, Reply
-from respkv.reply_limit import ELEMENT_BYTES, SCALARS, size_of
+from respkv.keyspace.system import RESERVED, client_key
+from respkv.reply_limit import ELEMENT_BYTES, is_large
 from respkv.shard.protocol.operations import TRANSACTIONS
-from respkv.shard.protocol.runs import AS_OP, command_of
+from respkv.shard.protocol.runs import AS_OP, BY_OP, command_of
 from respkv.shard.protocol.transaction import transaction_of
 
 COSTLY_S: Final = 0.0002
@@ -28,11 +30,13 @@ CHEAP_S: Final = 0.00002
 """The assumed cost of a command that is not costly."""
 CHEAP_ARGUMENTS_MAX: Final = 32
 _COST_S_MAX: Final = 1.0  # a longer measurement may be that of a fault, and would delay the command's correction
-_ELEMENT_S: Final = 1e-6  # to send one element of a reply to another node, and to encode it
+_ELEMENT_S: Final = 2.5e-7  # to send one element of a reply to another node, and to encode it
 _ESTIMATES_MAX: Final = 20_000
 _WITH_COUNT: Final = frozenset((b"lpop", b"rpop", b"spop", b"zpopmin", b"zpopmax", b"xautoclaim"))
+_WRAPPERS: Final = frozenset((BY_OP, AS_OP, *TRANSACTIONS))
+_NAME: Final = itemgetter(0)
 _HASHED_WORDS: Final = 8
-_HASHED_BYTES: Final = 4096
+_HASHED_PART: Final = itemgetter(slice(4096))
 
 Signature = tuple[bytes, int, int]
 """The command's name, and the checksums of the two other levels. It is the same on all nodes."""
@@ -55,11 +59,9 @@ def is_cheap(args: list[bytes]) -> bool:
     return len(args) == 2 and args[0].lower() in _WITH_COUNT
 
 
-def delivery_s(reply: Reply) -> float:
-    """Estimates the time to deliver a reply, which for a large collection exceeds that of its execution."""
-    if type(reply) in SCALARS or type(reply) in (bytes, LargeBulk):
-        return 0.0
-    return size_of(reply) * (_ELEMENT_S / ELEMENT_BYTES)
+def delivery_s(reply_bytes: int) -> float:
+    """Estimates the time to deliver a large reply, which for a collection exceeds that of its execution."""
+    return reply_bytes * (_ELEMENT_S / ELEMENT_BYTES) if is_large(reply_bytes) else 0.0
 
 
 def signature_of(args: list[bytes]) -> Signature | None:
@@ -78,6 +80,15 @@ def signature_of(args: list[bytes]) -> Signature | None:
     return args[0].upper(), _checksum(args[1:2]), _checksum([b"%d" % len(args), *args[2:_HASHED_WORDS]])
 
 
+def name_of(args: list[bytes]) -> bytes:
+    """Returns the first level of a command's signature, even if it has none."""
+    args = _unwrapped(args)
+    if args[0] not in TRANSACTIONS:
+        return args[0]
+    commands = transaction_of(args).commands
+    return name_of(commands[0]) if len(commands) == 1 else b"EXEC"
+
+
 def _unwrapped(args: list[bytes]) -> list[bytes]:
     args = command_of(args)[1]
     return args[2:] if args[0] == AS_OP else args
@@ -85,7 +96,8 @@ def _unwrapped(args: list[bytes]) -> list[bytes]:
 
 def _checksum(words: list[bytes]) -> int:
     """Ignores the prefix of a stored key, which only some routes add."""
-    return crc32(b" ".join([client_key(word[:_HASHED_BYTES])[1] for word in words]))
+    text = b" ".join(starts := list(map(_HASHED_PART, words)))
+    return crc32(b" ".join([client_key(start)[1] for start in starts]) if RESERVED in text else text)
 
 
 class _Sample(NamedTuple):
@@ -98,17 +110,33 @@ class Costs:
 
     def __init__(self) -> None:
         self.measurements = 0
-        self._estimates: dict[tuple[object, ...], float] = {}  # by the first levels of a signature
-        self._samples: dict[tuple[object, ...], _Sample] = {}  # the last one of each upper level
+        self._estimates: dict[tuple[Any, ...], float] = {}  # by the first levels of a signature
+        self._samples: dict[tuple[Any, ...], _Sample] = {}  # the last one of each upper level
+        self._costly_names: Counter[bytes] = Counter()  # how many estimates of each command are costly
 
     def clear(self) -> None:
         self._estimates.clear()
         self._samples.clear()
+        self._costly_names.clear()
 
     def of(self, args: list[bytes]) -> float:
         """Returns the expected cost of a command, or 0 unless it is costly."""
-        signature = signature_of(args) if self._estimates else None
+        names = self._costly_names  # a signature takes half as long as a small command
+        if not names or (args[0].upper() not in names and args[0] not in _WRAPPERS):
+            return 0.0
+        signature = signature_of(args)
         return 0.0 if signature is None else self.of_signature(signature)
+
+    def candidates(self, commands: list[list[bytes]]) -> list[int]:
+        """Returns the positions of those `commands` of a batch for which `of` may return a cost. It is much faster."""
+        if not self._costly_names:
+            return []
+        names = _WRAPPERS.union(self._costly_names)
+        return list(compress(count(), map(names.__contains__, map(_NAME, commands))))
+
+    def any_of(self, commands: list[list[bytes]]) -> bool:
+        """Whether any of the `commands` of a batch is expected to be costly."""
+        return any(self.of(commands[position]) for position in self.candidates(commands))
 
     def of_signature(self, signature: Signature) -> float:
         estimates = self._estimates
@@ -122,12 +150,19 @@ class Costs:
         if len(self._estimates) >= _ESTIMATES_MAX:
             self.clear()
         self.measurements += cost_s > 0
-        self._estimates[signature] = cost_s
+        self._estimate(signature, cost_s)
         for depth in (1, 2):
             level, last = signature[:depth], self._samples.get(signature[:depth])
             self._samples[level] = _Sample(signature[depth], cost_s)
             if not cost_s:
-                self._estimates[level] = 0.0
+                self._estimate(level, 0.0)
             elif last is not None and last.below != signature[depth]:
-                self._estimates[level] = min(cost_s, last.cost_s)
+                self._estimate(level, min(cost_s, last.cost_s))
         return True
+
+    def _estimate(self, level: tuple[Any, ...], cost_s: float) -> None:
+        names, name = self._costly_names, level[0]
+        names[name] += bool(cost_s) - bool(self._estimates.get(level))
+        if not names[name]:
+            del names[name]
+        self._estimates[level] = cost_s

@@ -11,7 +11,7 @@ request. Every `OLDEST_EVERY`-th turn serves the oldest senders regardless, so t
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from math import inf
 from statistics import median
@@ -91,17 +91,20 @@ class Line:
         timely.sort(key=lambda sender: since[sender] + count * costs[sender])
         return timely + sorted(late, key=since.__getitem__, reverse=True)
 
-    def to_drop(self, costs: Mapping[Any, float], has_departed: Callable[[Any], bool]) -> list[Any]:
-        """Returns the departed senders of `costs` if the line is overloaded. Call it several times a second."""
+    def observe(self, costs: Mapping[Any, float]) -> None:
+        """Decides whether the line is overloaded. Call it several times a second, while its work is being served."""
         now = self._now()
-        self._begun.intersection_update(self.since)
-        if not self.is_overloaded:
-            self._patience_s = inf
         if sum(costs.values()) - max(costs.values(), default=0.0) >= OVERLOAD_COST_S and (
             self.is_overloaded or now - min(self.work_since, *map(self.since.__getitem__, costs)) >= OVERLOAD_DELAY_S
         ):
+            if not self.is_overloaded:
+                self._patience_s = inf
             self._overloaded_at = now
-        departed = list(filter(has_departed, costs)) if self.is_overloaded else []
+
+    def to_drop(self, senders: Iterable[Any], has_departed: Callable[[Any], bool]) -> list[Any]:
+        """Returns those of `senders` that have departed, if the line is overloaded."""
+        self._begun.intersection_update(self.since)
+        departed = list(filter(has_departed, senders)) if self.is_overloaded else []
         if departed:
-            self._patience_s = max(_PATIENCE_S_MIN, now - median(map(self.since.__getitem__, departed)))
+            self._patience_s = max(_PATIENCE_S_MIN, self._now() - median(map(self.since.__getitem__, departed)))
         return departed

@@ -32,7 +32,7 @@ class Backlog:
         return True
 
     def is_congested(self, sender: Any) -> bool:
-        """Whether `sender` must consume its earlier replies before more of its reads are forwarded to a leader."""
+        """Whether `sender` must consume its earlier replies before more of its reads are forwarded or get a turn."""
         return False
 
     def has_departed(self, sender: Any) -> bool:
@@ -51,7 +51,10 @@ class Backlog:
 
 
 class ReplyBudget:
-    """Limits the large replies that each client gets from one execution of `batches`, counting its undelivered ones."""
+    """Limits the large replies that each client gets from one execution of `batches`, counting its undelivered ones.
+
+    `sizes` has the size of each admitted reply, by position.
+    """
 
     def __init__(self, batches: list[ClientBatch], backlog: Backlog) -> None:
         self._batches = batches
@@ -59,6 +62,7 @@ class ReplyBudget:
         self._clients: list[Any] = []  # of each command; filled at the first large reply
         self._held_bytes: dict[Any, int] = {}
         self.admitted_bytes = 0
+        self.sizes: dict[int, int] = {}
 
     def admit(self, position: int, size: int) -> bool:
         """Returns whether the command at `position`, counted across the batches, may have a reply of `size` bytes.
@@ -80,6 +84,7 @@ class ReplyBudget:
             return False
         self._held_bytes[client] += size
         self.admitted_bytes += size
+        self.sizes[position] = size
         return True
 
     def _refuse_after(self, position: int) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from respkv import errors
@@ -14,7 +15,7 @@ from respkv.keyspace.suspension import SLICE_S, Check
 from respkv.reply import RespError
 from respkv.resp.encoder import free_gradually
 from respkv.shard.overload.budget import ITERATION_S, Budget
-from respkv.shard.overload.costs import delivery_s, signature_of
+from respkv.shard.overload.costs import delivery_s
 from respkv.shard.pipeline import splitting
 from respkv.shard.pipeline.backlog import Backlog, ReplyBudget
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch, replace_command
@@ -126,7 +127,8 @@ class BatchRunner:
         else:
             budget.left_s -= result.took_s
         if budget.is_contended and not execution.has_awaited_disk:
-            is_slow |= self._note_costs(batches, result) > SLICE_S
+            self._note_costs(batches, sinks, result, replies.sizes)
+            is_slow |= delivery_s(replies.admitted_bytes) > SLICE_S
         if is_slow:  # its replies may be large
             _prepare_replies(result.replies, sinks, machine.suspender.check)
         first = 0
@@ -142,17 +144,20 @@ class BatchRunner:
         else:
             self._hooks.on_forwarded_flush(origin.node, origin.request, flush._replace(position=token))
 
-    def _note_costs(self, batches: list[ClientBatch], result: Result) -> float:
-        """Records the costs of the executed commands, also for their nodes. Returns that of delivering the replies."""
-        took_s, total_s = {position: seconds for position, _, seconds in result.slow}, 0.0
-        executed = ((batch, *each) for batch in batches for each in zip(batch.commands, batch.sinks, strict=True))
-        for position, (batch, args, (caller, _)) in enumerate(executed):
-            if (signature := signature_of(args)) is not None:
-                total_s += (reply_s := delivery_s(result.replies[position]))
-                cost_s = took_s.get(position, 0.0) + reply_s
-                if self._budget.costs.note(signature, cost_s) or batch.turn_s:
-                    caller.on_cost(signature, cost_s)
-        return total_s
+    def _note_costs(
+        self, batches: list[ClientBatch], sinks: list[Sink], result: Result, large_replies: dict[int, int]
+    ) -> None:
+        """Records the costs of the commands that were costly, or were expected to be, also for their nodes."""
+        costs_s = {position: delivery_s(size) for position, size in large_replies.items()}
+        for position, _, seconds in result.slow:
+            costs_s[position] = costs_s.get(position, 0.0) + seconds
+        commands = [*chain.from_iterable(batch.commands for batch in batches)]
+        # Only its own node knows which commands of a forwarded turn were expected to be costly.
+        in_turn = any(batch.turn_s and batch.origin for batch in batches)
+        expected = range(len(commands)) if in_turn else self._budget.costs.candidates(commands)
+        for position in sorted(costs_s.keys() | expected):
+            on_cost = sinks[position][0].on_cost
+            self._budget.note_cost(commands[position], costs_s.get(position, 0.0), on_cost, is_in_turn=in_turn)
 
     def _requeue_rest(self, batches: list[ClientBatch], count: int) -> None:
         """Requeues all commands of `batches` after the first `count`, which were the only ones executed."""

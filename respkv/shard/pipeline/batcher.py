@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import repeat
+from itertools import chain, repeat
 from typing import Any, NamedTuple
 
 from respkv.keyspace.system import bucket_of
@@ -75,7 +75,7 @@ class ClientBatch:
     @property
     def commands(self) -> list[list[bytes]]:
         """Its commands other than plain SETs, one for each of `sinks`."""
-        return [args for run in self.runs if type(run) is Ops for args in run.commands]
+        return [*chain.from_iterable(run.commands for run in self.runs if type(run) is Ops)]
 
     @property
     def awaits_disk(self) -> bool:

@@ -13,8 +13,9 @@ A read must not see an older state than the previous read either. So a client's 
 leader at a time. One request serves all clients. If the leader reports that it waits for the disk, its reads are sent
 again in *separate* requests, one for each client, which delay no others.
 
-A costly read becomes a batch, with its client's other reads, and waits for a turn (`respkv.shard.pipeline.turns`). The
-leader hands a forwarded one back to the client's node for that, and likewise the reads that exceed its budget.
+A read that is too slow becomes a batch, with its client's other reads, and waits for a turn
+(`respkv.shard.pipeline.turns`). So do costly reads beyond what one request to the leader has room for. The leader hands
+a slow read back to the client's node for that, and likewise the reads that exceed its budget.
 
 A read keeps the slot epoch by which it was routed (`respkv.shard.pipeline.epochs`), and shares a request or a batch
 only with commands of the same epoch.
@@ -33,13 +34,13 @@ from typing import Any, Final, NamedTuple
 import structlog
 
 from respkv import errors
-from respkv.keyspace.suspension import SLICE_S, ReadTooSlow
+from respkv.keyspace.suspension import ReadTooSlow
 from respkv.keyspace.values import ChangeInFlight, ColdRead, ReadNeedsLog
 from respkv.raft.group import Group
 from respkv.reply import RespError
-from respkv.reply_limit import BACKLOG_BYTES
-from respkv.shard.overload.budget import Budget
-from respkv.shard.overload.costs import is_cheap
+from respkv.reply_limit import BACKLOG_BYTES, size_of
+from respkv.shard.overload.budget import ITERATION_S, Budget
+from respkv.shard.overload.costs import COSTLY_S, delivery_s, is_cheap
 from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.callers import Caller, Sink, finish
@@ -76,6 +77,8 @@ ATTEMPTS_MAX: Final = 32
 """A read that has been cold this often goes through the log, where it is suspended and so keeps its progress."""
 _PREFETCHES_MAX: Final = 4  # per read, whose data may not fit into memory
 LONG_WAIT_S: Final = 0.02
+REQUEST_READS_MAX: Final = 256
+"""A contended node forwards about this many reads that are not cheap at once. The leader would hand back any more."""
 _SLOT_EPOCH: Final = attrgetter("slot_epoch")
 _ARGS: Final = attrgetter("args")
 _SENDER: Final = attrgetter("sender")
@@ -191,7 +194,10 @@ class Reads:
         if self.waiting or self._leadership.lease.lease_until <= now:
             return False
         try:
-            reply = read_by_shortcut(self._state, args, now, only_get=self._budget.is_contended)  # `add` measures costs
+            if self._budget.is_contended:
+                reply = self._measure(caller, args, partial(read_by_shortcut, self._state, args, now, only_get=False))
+            else:
+                reply = read_by_shortcut(self._state, args, now, only_get=False)
         except ReadTooSlow:
             self._budget.note_slow_read(args, caller.on_cost)
             return False
@@ -241,7 +247,7 @@ class Reads:
             elif (large := machine.large_value(read.args)) is not None:
                 self._start(read, large)
             elif self._budget.is_contended:
-                read.answer(self._budget.read(read.args, partial(machine.read, read.args), read.caller.on_cost))
+                read.answer(self._measure(read.caller, read.args, partial(machine.read, read.args)))
             else:
                 read.answer(machine.read(read.args))
         except ChangeInFlight:
@@ -261,6 +267,15 @@ class Reads:
             log.exception("command_failed", command=read.args[0].decode(errors="replace"))
             read.answer(errors.internal())
         return ReadResult.HANDLED
+
+    def _measure(self, caller: Caller, args: list[bytes], execute: Callable[[], Any]) -> Any:
+        """Executes a read and notes its cost, by which its node decides how many such reads to forward."""
+        expected_s, began_at = self._budget.check_read(args), self._batcher.now()
+        if (reply := execute()) is not NO_SHORTCUT:
+            cost_s = self._batcher.now() - began_at + delivery_s(size_of(reply))
+            if expected_s or cost_s >= COSTLY_S:
+                self._budget.note_cost(args, cost_s, caller.on_cost)
+        return reply
 
     def _on_too_slow(self, read: Read) -> ReadResult:
         self._budget.note_slow_read(read.args, read.caller.on_cost)
@@ -474,7 +489,7 @@ class Reads:
         reads, self.waiting = self._split_congested()
         groups = self._separate(reads) if self.asked or any(map(_IS_SEPARATE, reads)) else [reads]
         if self._budget.is_contended:
-            groups = list(map(self._without_costly, groups))
+            groups = list(map(self._fit_to_budget, groups))
         is_connected = True
         for group in filter(None, groups):
             first = _by_epoch(group)[0]
@@ -485,13 +500,18 @@ class Reads:
             self.waiting += group[len(first) :] if is_connected else group
         return is_connected
 
-    def _without_costly(self, reads: list[Read]) -> list[Read]:
-        """Queues the reads of a request that have to wait for a turn. Returns the others, with the cheap ones first."""
-        room_s, cheap, others, costly = SLICE_S, list[Read](), list[Read](), list[Read]()
+    def _fit_to_budget(self, reads: list[Read]) -> list[Read]:
+        """Returns the reads of a request that the leader may have time for, with the cheap ones first.
+
+        Further costly reads wait for a turn, where they can be dropped, and the others for the next request.
+        """
+        room_s, cheap, others, costly = ITERATION_S, list[Read](), list[Read](), list[Read]()
         for own in _by_sender(reads):
-            if all(is_cheap(read.args) for read in own):
+            if all(map(is_cheap, map(_ARGS, own))):
                 cheap += own
-            elif (cost_s := sum(self._budget.costs.of(read.args) for read in own)) <= room_s:
+            elif len(others) >= REQUEST_READS_MAX:
+                self.waiting += own
+            elif (cost_s := sum(map(self._budget.costs.of, map(_ARGS, own)))) <= room_s:
                 room_s -= cost_s
                 others += own
             else:
@@ -550,11 +570,13 @@ class Reads:
                 read.answer(value)
         if len(content) < len(reads):  # the leader limited the size or the time of its response
             self._requeue(reads[len(content) :])
-            self.postpone(self._batcher.new_deadline())
+            self._budget.note_contention()
             if not content and (first := reads[0]) is not None:
                 own = [read for read in self.waiting if read.sender == first.sender]
                 self.waiting = [read for read in self.waiting if read.sender != first.sender]
                 self._queue_as_batches(own)
+        if self._budget.is_contended:  # the shard is making progress
+            self.postpone(self._batcher.new_deadline())
 
     def _requeue(self, reads: list[Read | None]) -> None:
         self.waiting = [read for read in reads if read is not None] + self.waiting

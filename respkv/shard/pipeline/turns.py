@@ -11,7 +11,7 @@ commands do not time out while the shard, or the index that they wait for, makes
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable
 from itertools import accumulate
 from math import inf
 from typing import Any, Final
@@ -19,7 +19,7 @@ from typing import Any, Final
 from respkv import errors
 from respkv.reply import RespError
 from respkv.shard.overload.budget import Budget
-from respkv.shard.overload.costs import CHEAP_S, signature_of
+from respkv.shard.overload.costs import CHEAP_S, name_of
 from respkv.shard.overload.line import Line
 from respkv.shard.pipeline import overtaking, splitting
 from respkv.shard.pipeline.backlog import Backlog
@@ -29,11 +29,9 @@ from respkv.shard.pipeline.inflight import Held, InFlightBatches
 from respkv.shard.pipeline.splitting import Item
 from respkv.shard.pipeline.throttle import IndexThrottle
 from respkv.shard.protocol.operations import OPERATIONS, TRANSACTIONS, can_read, keys_of
-from respkv.shard.protocol.runs import command_of, count_commands
+from respkv.shard.protocol.runs import Ops, command_of, count_commands
 from respkv.shard.state.scripts import runs_scripts
 
-PIPELINE_COMMANDS_MIN: Final = 64
-"""On a contended node, this many commands of one sender wait for a turn even if none of them is costly."""
 _TURN_SHARE: Final = 0.8  # of the time of an execution, so that most turns fit into one
 _NOTIFY_EVERY_S: Final = 1.0
 
@@ -48,8 +46,8 @@ def _may_drop(args: list[bytes]) -> bool:
     return args[0] not in OPERATIONS and bool(keys_of(args))
 
 
-def _name_of(args: list[bytes]) -> bytes:
-    return (signature_of(args) or command_of(args)[1])[0]
+def _begins_with_read(batch: ClientBatch) -> bool:
+    return type(run := batch.runs[0]) is Ops and can_read(run.commands[0])
 
 
 class Turns:
@@ -78,6 +76,7 @@ class Turns:
         self._awaited: dict[ClientBatch, set[Any]] = {}  # batches under way, with the senders that are held meanwhile
         self._senders: set[Any] = set()  # whose next commands must be held
         self._notify_at = 0.0
+        self._leader: tuple[str, int] | None = None  # at the last tick
 
     @property
     def turn_s_max(self) -> float:
@@ -116,13 +115,17 @@ class Turns:
             inflight.queue = [batch for batch in inflight.queue if batch.callers and batch not in parts]
             inflight.held = parts | inflight.held
 
-    def _take_waiting(self, batch: ClientBatch, behind: Container[Any], *, is_new: bool) -> dict[ClientBatch, Held]:
+    def _take_waiting(self, batch: ClientBatch, behind: set[Any], *, is_new: bool) -> dict[ClientBatch, Held]:
         """Moves the commands of each sender that has to wait to a batch of its own, which may be `batch` itself."""
         batch.screened_with = self._budget.costs.measurements
         if batch.origin is not None:
             held = self._line_up(batch, batch.origin.node, batch.commands, behind, is_new=is_new)
             return {} if held is None else {batch: held}
-        if not batch.sinks and not any(sender in behind for sender in batch.senders):
+        if not (
+            (behind and not batch.senders.isdisjoint(behind))
+            or (is_new and self._throttle.applies_to(batch))
+            or self._budget.costs.any_of(batch.commands)
+        ):
             return {}
         items = splitting.items_of(batch)
         groups: dict[Any, list[Item]] = {}
@@ -141,15 +144,14 @@ class Turns:
         return dict(zip(splitting.divide(batch, kept, map(groups.__getitem__, waiting)), waiting.values(), strict=True))
 
     def _line_up(
-        self, batch: ClientBatch, sender: Any, commands: list[list[bytes]], behind: Container[Any], *, is_new: bool
+        self, batch: ClientBatch, sender: Any, commands: list[list[bytes]], behind: set[Any], *, is_new: bool
     ) -> Held | None:
         """Puts `sender` in line if its `commands` in `batch` have to wait, and returns what they wait for."""
         if sender == "" or (commands and all(args[0] in NEVER_HELD for args in commands)):  # the node's own work
             return None
         indexes, is_throttled = self._throttle.written_by(batch, commands) if is_new else (frozenset(), False)
         costs = list(map(self._budget.costs.of, commands)) if batch.origin is None else []
-        is_costly = any(costs) or (self._budget.is_contended and len(costs) >= PIPELINE_COMMANDS_MIN)
-        if not (sender in behind or is_throttled or (is_costly and not batch.turn_s)):
+        if not (sender in behind or is_throttled or (any(costs) and not batch.turn_s)):
             return None
         self._senders.add(sender)
         self._line.join(sender)
@@ -192,11 +194,16 @@ class Turns:
         return overtaking.split(held, waiting.__contains__) if waiting else (held, ())
 
     def _paused(self) -> set[ClientBatch]:
-        """Returns the held batches that wait for the end of CLIENT PAUSE."""
-        held = self._inflight.held if self._backlog.are_writes_paused() else ()
-        return {batch for batch in held if batch.plain_sets or not all(map(can_read, batch.commands))}
+        """Returns the held batches that wait for the end of CLIENT PAUSE, or for their client to consume replies."""
+        is_congested, are_writes_paused = self._backlog.is_congested, self._backlog.are_writes_paused()
+        return {
+            batch
+            for batch, held in self._inflight.held.items()
+            if (is_congested(held.sender) and _begins_with_read(batch))
+            or (are_writes_paused and (batch.plain_sets or not all(map(can_read, batch.commands))))
+        }
 
-    def holds_more_than(self, limit_s: float) -> bool:
+    def _holds_more_than(self, limit_s: float) -> bool:
         """Whether the held commands that are costly take longer than `limit_s` together."""
         costs = (self._budget.costs.of(args) for batch in self._inflight.held for args in batch.commands)
         return any(total_s > limit_s for total_s in accumulate(costs))
@@ -237,27 +244,33 @@ class Turns:
             if count and total_s + cost_s > room_s and batch.origin is None and batch.is_divisible:
                 return count, total_s
             total_s += cost_s
-            budget.stats.served_s[_name_of(args), sender] += cost_s
+            if cost_s > CHEAP_S or not count:
+                budget.stats.served_s[name_of(args), sender] += cost_s
         return len(batch.sinks), total_s
 
     # -- departures and deadlines
 
-    def tick(self, now: float, not_applied: Callable[[], RespError]) -> None:
-        """Drops the commands of departed clients, and fails those that wait for a shard or index without progress."""
+    def tick(self, now: float, leader: tuple[str, int] | None, not_applied: Callable[[], RespError]) -> None:
+        """Drops the commands of departed clients, and fails those that wait for a shard or index without progress.
+
+        `leader` is the presumed leader and its term.
+        """
         inflight = self._inflight
         has_progress, inflight.has_progress = inflight.has_progress, False
+        has_same_leader, self._leader = leader is not None and leader == self._leader, leader
         if not self._senders:
             return
-        self._drop_departed()
-        if self.holds_more_than(self.turn_s_max):  # keeps the costs through a long turn or an election
+        paused = set(self._split_held(self._paused())[1])
+        self._restart_waits(paused if has_same_leader else inflight.held, now)
+        self._drop_departed(has_progress)
+        if self._holds_more_than(self.turn_s_max):  # keeps the costs through a long turn or an election
             self._budget.note_contention()
         for_index = set(self._split_held(self._throttle.waiting())[1])
         has_indexed, is_notice_due = self._throttle.take_progress(), now >= self._notify_at
-        is_paused = self._backlog.are_writes_paused()
         if is_notice_due:
             self._notify_at = now + _NOTIFY_EVERY_S
         for batch in list(inflight.held):
-            if has_indexed or is_paused or (has_progress and batch not in for_index):
+            if has_indexed or batch in paused or (has_progress and batch not in for_index):
                 batch.deadline = max(batch.deadline, now + self._batcher.timeout_s)
             if batch.deadline <= now:
                 del inflight.held[batch]
@@ -266,9 +279,18 @@ class Turns:
                 batch.callers[0].postpone()
         self.advance()
 
-    def _drop_departed(self) -> None:
-        inflight = self._inflight
-        departed = self._line.to_drop(self._costs_of(self._review()), self._backlog.has_departed)
+    def _restart_waits(self, batches: Iterable[ClientBatch], now: float) -> None:
+        """Forgets how long `batches` have waited, because it was not for other work and so shows no overload."""
+        held = self._inflight.held
+        for batch in batches:
+            held[batch] = each = held[batch]._replace(since=now)
+            self._line.since.pop(each.sender, None)
+
+    def _drop_departed(self, has_progress: bool) -> None:
+        inflight, costs = self._inflight, self._costs_of(self._review())
+        if has_progress:  # otherwise the leader may have failed
+            self._line.observe(costs)
+        departed = self._line.to_drop(costs, self._backlog.has_departed)
         in_turn = self._awaited.get(self._turn, ()) if self._turn and self._line.is_overloaded else ()
         for sender in dict.fromkeys(held.sender for held in inflight.held.values()):
             # The last few senders are never in line, because they are in every turn.

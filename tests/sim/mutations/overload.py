@@ -33,9 +33,9 @@ def rest_of_cut_batch_overtaken(replace: Replace) -> None:
 @mutation("a command is reported as dropped, but is still executed", **_SLOW_SENDERS)
 def dropped_command_applied(replace: Replace) -> None:
     @wrap(replace, Turns, "_drop_departed")
-    def _(original: Any, self: Turns) -> None:
+    def _(original: Any, self: Turns, has_progress: bool) -> None:
         before = list(self._inflight.held)
-        original(self)
+        original(self, has_progress)
         for args in [args for batch in before if batch not in self._inflight.held for args in batch.commands[:1]]:
             self._batcher.owner.submit(args, lambda _reply: None)
 

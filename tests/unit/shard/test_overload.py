@@ -34,6 +34,17 @@ def test_a_cost_is_predicted_from_similar_commands(costly, cheap, command, is_co
     for each in cheap:
         costs.note(signature_of(words(each)), 0.00001)
     assert costs.of(words(command)) == (0.01 if is_costly else 0)
+    assert costs.any_of([words("GET a"), sent_by(3, b"", words(command))]) == is_costly
+
+
+def test_a_command_is_no_candidate_once_it_has_become_cheap():
+    costs, commands = Costs(), [words("GET a"), words("HGETALL c")]
+    for key in "ab":
+        costs.note(signature_of(words(f"HGETALL {key}")), 0.01)
+    assert costs.candidates(commands) == [1]
+    for key in "ab":
+        costs.note(signature_of(words(f"HGETALL {key}")), 0.00001)
+    assert costs.candidates(commands) == []
 
 
 def test_all_routes_give_a_command_the_same_signature():
@@ -53,6 +64,7 @@ def line_of(costs, interval_s, stats=None):
     for sender in costs:
         line.join(sender)
         time.advance(interval_s)
+    line.observe(costs)
     return line
 
 
