@@ -387,11 +387,10 @@ def test_restore_a_lost_key(tmp_path: Path) -> None:
     ("scenario", "release"),
     [
         (upgrade_roll_back_and_raise, "f6e1246"),
-        (upgrade_roll_back_and_raise, "eabad28"),
-        (upgrade_roll_back_and_raise, "0bceddb"),
-        (upgrade_roll_back_and_raise, "47b943e"),
-        (upgrade_roll_back_and_raise, "0268fc1"),
-        (upgrade_roll_back_and_raise, "c092177"),
+        *(
+            pytest.param(upgrade_roll_back_and_raise, release, marks=pytest.mark.release_cases(1))
+            for release in ("eabad28", "0bceddb", "47b943e", "0268fc1", "c092177")
+        ),
         (upgrade_and_roll_back, "bf34db6"),
         (upgrade_from_the_release, "e0675e3"),
     ],

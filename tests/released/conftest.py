@@ -9,10 +9,11 @@ from tests.released.version import HERE, LATEST, Program, Version
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Marks the tests that run the program of a release before the latest, so that CI does not grow with each one."""
+    """Marks the tests that run the program of a release before the latest, so that no check grows with each one."""
     for item in items:
         if item.path.parent == HERE and "released" in item.fixturenames and item.callspec.params["version"] != LATEST:
             item.add_marker(pytest.mark.campaign)
+            item.add_marker(pytest.mark.release_cases(2))
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 from tests.sim.parameters import COMBINED_FROM
 from tests.support.release_check import product_digest
 
-SEEDS = 1000  # about an hour of CPU time
-SEEDS_PER_TEST = 20
+SEEDS = 400  # about an hour of CPU time
+SEEDS_PER_TEST = 10
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -30,7 +30,7 @@ def mark_variants(items: list[pytest.Item]) -> None:
 
 
 def left_out_of_sample(items: list[pytest.Item], seed: str) -> set[pytest.Item]:
-    """Returns the campaigns that `release_cases` leaves out. Another seed keeps other cases."""
+    """Returns the campaigns that `release_cases` leaves out. Each seed and each test keeps other cases."""
     tests = defaultdict(list)
     for item in items:
         has = item.get_closest_marker
@@ -39,7 +39,7 @@ def left_out_of_sample(items: list[pytest.Item], seed: str) -> set[pytest.Item]:
     left_out = set()
     for cases in tests.values():
         (count,) = cases[0].get_closest_marker("release_cases").args
-        random.Random(seed).shuffle(cases)
+        random.Random(f"{seed} {cases[0].nodeid}").shuffle(cases)
         kept = most_diverse([case.callspec.id for case in cases], count)
         left_out.update(case for case in cases if case.callspec.id not in kept)
     return left_out

@@ -51,6 +51,7 @@ def test_restores_are_consistent_under_faults(seed):
 
 
 @pytest.mark.campaign
+@pytest.mark.release_cases(12)
 @pytest.mark.parametrize("seed", range(SEEDS.stop, 100))
 def test_restores_are_consistent_with_more_seeds(seed):
     simulate(seed)
