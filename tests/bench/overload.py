@@ -55,6 +55,7 @@ class Row:
 
 ROWS = {
     "zrange": Row("`ZRANGE` of 10,000 members", request_of(("ZRANGE", "scores", 0, -1, "WITHSCORES"))),
+    "hgetall": Row("`HGETALL` of 10,000 fields", request_of(("HGETALL", "table"))),
     "keys": Row("`KEYS` among 40,000", request_of(("KEYS", "missing*"))),
     "script": Row(
         "A script of 1,000 calls",
@@ -62,6 +63,7 @@ ROWS = {
     ),
     "lrem": Row("`LREM` among 50,000 elements", request_of(("RPUSH", "jobs", "last"), ("LREM", "jobs", 0, "last"))),
     "transaction": Row("A transaction of 500 `INCR`s", request_of(["MULTI"], *[("INCR", "counter")] * 500, ["EXEC"])),
+    "pipeline": Row("A pipeline of 500 `INCR`s", request_of(*[("INCR", "counter")] * 500), capacity_clients=4),
     "clients": Row("`INCR` from many clients", request_of(("INCR", "counter")), capacity_clients=50, clients=5000),
 }
 READ, WRITE = request_of(("GET", "bystander")), request_of(("SET", "bystander", "value"))
@@ -171,6 +173,7 @@ def _cells(ports: Sequence[int], row: Row, seconds: float) -> list[str]:
 def _big_keys() -> Iterator[Command]:
     for first in range(0, 10_000, 100):
         yield "ZADD", "scores", *(word for i in range(first, first + 100) for word in (i / 8, f"player:{i}"))
+        yield "HSET", "table", *(word for i in range(first, first + 100) for word in (f"field:{i}", i))
     for first in range(0, 50_000, 100):
         yield "RPUSH", "jobs", *(f"{i:064}" for i in range(first, first + 100))
 

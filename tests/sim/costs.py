@@ -13,7 +13,7 @@ from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.suspension import SLICE_S
 from respkv.server.clients.connection import Connection
 from respkv.shard.overload import budget, costs, line
-from respkv.shard.pipeline import forward_client, splitting
+from respkv.shard.pipeline import batcher, forward_client, splitting, turns
 from respkv.shard.state import executor
 
 if TYPE_CHECKING:
@@ -27,6 +27,10 @@ _SMALL_LIMITS = (
     (budget, "CONTENDED_S", 0.5),
     (costs, "CHEAP_ARGUMENTS_MAX", 0),
     (forward_client, "CHEAP_BYTES_MAX", 0),
+    (batcher, "BATCH_COMMANDS_MAX", 4),
+    (turns, "BATCH_COMMANDS_MAX", 4),
+    (turns, "QUEUE_COMMANDS_MAX", 4),
+    (turns, "PIPELINE_COMMANDS_MIN", 3),
     (line, "OVERLOAD_DELAY_S", 0.02),
     (line, "OVERLOAD_COST_S", 0.001),
 )

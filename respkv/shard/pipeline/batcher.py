@@ -24,6 +24,7 @@ from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
 TRANSFER_BYTES_PER_S = 8 << 20  # a batch's timeout grows by one second for this many bytes
+BATCH_COMMANDS_MAX = 2048  # each execution that ends within a batch divides it, in time proportional to its length
 NO_OK = b"no reply is this object"  # the `ok` of a batch without plain SETs
 
 PlainSets = tuple[Caller, Sequence[int], list[list[bytes]]]
@@ -199,7 +200,7 @@ class Batcher:
 
     `on_first_write` is called when a new batch is opened. `owner` is an opaque value that is added to
     `Caller.handles`, so that the server can tell which shards hold writes of a caller. While `is_cold` is set,
-    `close` is called to end the open batch before a caller joins.
+    or if the open batch is full, `close` is called to end it before a caller joins.
     """
 
     def __init__(
@@ -258,7 +259,7 @@ class Batcher:
 
     def _join(self, caller: Caller) -> None:
         """Registers `caller` for the outcome of the open batch."""
-        if self.is_cold:
+        if self.is_cold or len(self._sinks) >= BATCH_COMMANDS_MAX:
             self._close()
         if not self.callers:
             self._since = self.now()

@@ -1,8 +1,8 @@
 """Holds costly work on its client's node, and lets it into a shard's queue one turn at a time.
 
 A sender's commands are *held* if they are costly (`respkv.shard.overload`), write to a search index that is behind
-(`respkv.shard.pipeline.throttle`), or follow held ones. Other senders overtake them. A held batch has one sender, and
-follows all commands of that sender that are queued or in flight.
+(`respkv.shard.pipeline.throttle`), are a long pipeline that finds the queue full, or follow held ones. Other senders
+overtake them. A held batch has one sender, and follows all commands of that sender that are queued or in flight.
 
 A turn takes about as many held commands as one execution has time for. Each node has one turn in flight, so the
 leader's queue stays short, and the node that first learns of a client's departure can still drop its commands. Held
@@ -11,6 +11,7 @@ commands do not time out while the shard, or the index that they wait for, makes
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import accumulate
 from math import inf
@@ -23,7 +24,7 @@ from respkv.shard.overload.costs import CHEAP_S, name_of
 from respkv.shard.overload.line import Line
 from respkv.shard.pipeline import overtaking, splitting
 from respkv.shard.pipeline.backlog import Backlog
-from respkv.shard.pipeline.batcher import Batcher, ClientBatch
+from respkv.shard.pipeline.batcher import BATCH_COMMANDS_MAX, Batcher, ClientBatch
 from respkv.shard.pipeline.epochs import NEVER_HELD
 from respkv.shard.pipeline.inflight import Held, InFlightBatches
 from respkv.shard.pipeline.splitting import Item
@@ -32,6 +33,9 @@ from respkv.shard.protocol.operations import OPERATIONS, TRANSACTIONS, can_read,
 from respkv.shard.protocol.runs import Ops, command_of, count_commands
 from respkv.shard.state.scripts import runs_scripts
 
+QUEUE_COMMANDS_MAX: Final = 32_000
+"""Until this many are queued, cheap commands take no turns, which would double their cost."""
+PIPELINE_COMMANDS_MIN: Final = 64
 _TURN_SHARE: Final = 0.8  # of the time of an execution, so that most turns fit into one
 _NOTIFY_EVERY_S: Final = 1.0
 
@@ -86,11 +90,20 @@ class Turns:
 
     def screen(self, batch: ClientBatch) -> bool:
         """Holds those commands of a new batch that have to wait. Returns whether any are left for the queue."""
+        if len(batch.sinks) >= BATCH_COMMANDS_MAX and batch.origin is None:
+            self._senders |= self._overflowing(batch)
         if not (self._throttle.applies_to(batch) or self._senders or self._budget.is_contended):
             return True
         parts = self._take_waiting(batch, self._senders, is_new=True)
         self._inflight.held.update(parts)
         return batch not in parts and bool(batch.callers)
+
+    def _overflowing(self, batch: ClientBatch) -> set[Any]:
+        """Returns the senders of the long pipelines in a new batch, if the queue is too long to take them."""
+        if sum(len(queued.sinks) for queued in self._inflight.queue) < QUEUE_COMMANDS_MAX:
+            return set()
+        counts = Counter(caller.sender_of(token) for caller, token in batch.sinks)
+        return {sender for sender, count in counts.items() if count >= PIPELINE_COMMANDS_MIN}
 
     def await_outcome(self, batch: ClientBatch) -> None:
         """Holds the later commands of the senders of a delayed batch, which would block the queue."""
@@ -164,7 +177,7 @@ class Turns:
         """Holds what has turned out to be costly, and queues the next turn if the last one has its outcome."""
         if self._budget.is_contended:
             self._screen_queue(set())
-        if self._turn is not None and self._is_under_way(self._turn) and not self._turn.awaits_disk:
+        if self._turn is not None and self._is_unfinished(self._turn):
             return
         self._turn = None
         if self._senders and (ready := self._review()):
@@ -172,6 +185,11 @@ class Turns:
             if not turn.is_plain:
                 self._awaited[turn] = turn.senders
             self._inflight.release(turn)
+
+    def _is_unfinished(self, turn: ClientBatch) -> bool:
+        """Whether a turn is under way, or the queue has the rest of it, which takes the place of other batches."""
+        rest = (batch for batch in self._inflight.queue if batch.sequence == turn.sequence)
+        return any(self._is_under_way(batch) and not batch.awaits_disk for batch in (turn, *rest))
 
     def _review(self) -> _BySender:
         """Brings the line up to date, and returns the held batches that wait only for a turn."""

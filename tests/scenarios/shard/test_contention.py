@@ -2,6 +2,7 @@
 
 import pytest
 
+from respkv.shard.pipeline import turns
 from respkv.shard.protocol.messages import FORWARD, READ
 from tests.bench.counts import counting
 from tests.sim.cluster import Sim
@@ -117,3 +118,22 @@ def test_slots_move_while_costly_commands_keep_waiting(node):
             for wire in wires:
                 assert wire.outcome() == 0
                 wire.send("LREM big 0 x")
+
+
+@pytest.mark.parametrize("node", "ab")
+def test_cheap_pipelines_take_turns_only_behind_a_long_queue(node, monkeypatch):
+    monkeypatch.setattr(turns, "QUEUE_COMMANDS_MAX", 4000)
+    with Sim(follow_clients=False) as sim:
+        charged(sim, {"incr": 0.00005})
+        wires = [sim.send(node, *["INCR count"] * 500) for _ in range(40)]
+        sim.run(0.1)
+        assert sim.call(node, "INCR count") < 15_000
+        assert max(wire.outcomes()[-1] for wire in wires) == 20_001
+
+
+def test_a_follower_does_not_send_all_waiting_writes_with_each_batch():
+    with Sim(follow_clients=False) as sim:
+        charged(sim, {"del": 0.00005})
+        wires, batches = [sim.connect("b") for _ in range(40)], sim.record(FORWARD)
+        assert exchange(wires, *["DEL key"] * 400) == [[0] * 400] * 40
+        assert sum(batch[4].count(b"DEL") for batch in batches) < 3 * 16_000
