@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from tests.sim.node import SimNode
     from tests.sim.world import World
 
+FIRST_REPORT_S = 0.1  # a busy node can take this long to hear from a peer that has reconnected
 DEAD_AFTER_S = 4.0
 REPLAY_MAX = 100  # how many past messages of a link can be replayed
 
@@ -95,6 +96,9 @@ class Network:
         self.slow: dict[tuple[str, str], float] = {}  # (from, to): the seconds that a large response takes
         self._backlogs: dict[tuple[str, int, int | None], float] = {}  # by receiver, link and shard: when it ends
         self._links = 0
+        self._healed_at = float("-inf")
+        self.uneven_until = float("-inf")
+        """Until then, the nodes may disagree about reaching one that was cut off before all had its first report."""
         self._noticed: dict[tuple[str, str], int] = {}  # by node and peer, the newest link that the node has seen
         self._last_arrival: dict[tuple[str, str], float] = {}
         self._history: dict[tuple[str, int], deque[bytes]] = defaultdict(partial(deque, maxlen=REPLAY_MAX))
@@ -198,7 +202,9 @@ class Network:
 
     def partition(self, *groups: str, notice: bool, both: bool = True) -> None:
         """Cuts the links between nodes that share no group. Unless `both` is set, the first group still receives."""
-        names = self._world.names
+        names, now = self._world.names, self._world.now
+        if not notice and now < self._healed_at + FIRST_REPORT_S:
+            self.uneven_until = now + DEAD_AFTER_S + 1
         for one in names:
             for other in names:
                 if one < other and not any(one in group and other in group for group in groups):
@@ -209,6 +215,7 @@ class Network:
         """Ends all cuts and slow links. A cut link is reconnected, because its lost messages will never arrive."""
         cut, self.cut, self.slow = self.cut, set(), {}
         for one, other in sorted(cut):
+            self._healed_at = self._world.now
             if (one, other) in self.up:
                 self.unlink(one, other)
         self.redial()

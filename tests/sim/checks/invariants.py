@@ -151,6 +151,7 @@ class InvariantChecker:
             if (
                 self._world.parameters.leader_stays
                 and self._world.now - self._led_since[replica.shard.id] > ESTABLISHED_S
+                and self._world.now > self._world.network.uneven_until
             ):
                 raise Broken(f"shard {replica.shard.id}: {replica.node} loses leadership for no reason")
             return
