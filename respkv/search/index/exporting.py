@@ -20,7 +20,8 @@ from respkv.search.index.column import Column
 from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.fields import FieldIndex, VectorIndex
 
-PART_DOCUMENTS_MAX: Final = 8192
+PART_DOCUMENTS_MAX: Final = 1024
+"""Exporting a part cannot be suspended, and takes a few microseconds per document."""
 _PART_BYTES: Final = 1 << 20
 _KIND_BYTES: Final = 2  # each part starts with 0 for documents, or the position of a vector field, counted from 1
 

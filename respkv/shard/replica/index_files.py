@@ -312,7 +312,8 @@ class IndexFiles:
                 self._wait_for(partial(frames.write, payloads))
                 payloads.clear()
                 require_space()
-            self._suspender.check()
+            self._awaited = self._worker.pause  # it may still be a job that has failed
+            self._suspender.wait()  # nothing waits for the file, so clients wait for one part at most
         self._wait_for(finish)
         return frames.offset
 

@@ -16,6 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.search import saving
+from respkv.search.index import exporting
 from respkv.search.index.core import Index
 from respkv.shard.replica.index_files import _Frames, _header
 from respkv.shard.replica.quarantine import index_files_in, quarantine_directory, quarantine_files
@@ -391,3 +392,22 @@ def test_a_save_is_abandoned_when_its_index_gets_further_fields(sim: Sim) -> Non
     held.clear()
     wait_saved(sim)
     assert (sim.events("index_save_failed"), restart(sim)) == ([], 0)
+
+
+def test_a_save_exports_one_part_at_a_time() -> None:
+    export, exported_at = Index.export, []
+
+    def timed_export(index: Index, check: Any) -> Iterator[bytes]:
+        for part in export(index, check):
+            exported_at.append(sim.world.now)
+            yield part
+
+    with (
+        Sim(nodes=1, tunables=TUNABLES) as sim,
+        patch.object(exporting, "PART_DOCUMENTS_MAX", 4),
+        patch.object(Index, "export", timed_export),
+    ):
+        add_red(sim, len(KEYS))
+        sim.call("a", CREATE)
+        wait_saved(sim)
+    assert len(set(exported_at)) == len(exported_at) >= len(KEYS) / 4
