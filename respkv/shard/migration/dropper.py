@@ -29,13 +29,13 @@ _INDEXING_TICKS_MAX: Final = 600  # so that an index which is stuck cannot block
 Requests = Iterator[list[bytes] | Fetch]
 
 
-def _requests(engine: Reader, record: SlotRecord, indexes: Indexes) -> Requests:
+def _requests(engine: Reader, record: SlotRecord, indexes: Indexes, throttle: Throttle) -> Requests:
     """Yields the operations that complete the drop, and the fetches that they need. Each must end before the next.
 
     An empty list waits for the next tick.
     """
     for keys in slot_set(record.dropping).scan(engine):
-        count = max(1, round(len(keys) / engine.tunables.migration_delete_keys))
+        count = max(1, round(len(keys) / throttle.request_keys(engine.tunables.migration_delete_keys)))
         for number in range(count):
             yield request_args(DropKeys(keys[number * len(keys) // count : (number + 1) * len(keys) // count]))
     yield request_args(DropKeys([]))  # it executes only after the last deletion is applied
@@ -76,7 +76,7 @@ class Dropper:
             if due is not None:
                 machine = self._handle.state.writer
                 assert machine is not None
-                self._requests = _requests(due[0], machine.db.slot_record, machine.indexes)
+                self._requests = _requests(due[0], machine.db.slot_record, machine.indexes, self._throttle)
                 if self._handle.load.is_busy:
                     self._throttle.rest(_FIRST_REST_S)
         if self._requests is not None and not self._is_in_flight:

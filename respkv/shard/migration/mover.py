@@ -18,7 +18,8 @@ from respkv.shard.replica.repair import Repair
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.migration import is_recreated
 
-_BUSY_SHARE: Final = 1 / 3  # an operator waits for it, and the clients' worst wait is one request at any share
+_BUSY_SHARE: Final = 1 / 2  # an operator waits for it, and the clients' worst wait is one request at any share
+_BUSY_SIZE_DIVISOR: Final = 2  # smaller requests slow a migration down, because each costs every replica a sync
 
 
 class Move(NamedTuple):
@@ -77,7 +78,7 @@ class Mover:
         self._handle_of = handle_of
         self._wake = wake
         self._announce_stall = announce_stall
-        self._throttle = Throttle(handle.load, self._on_rested, _BUSY_SHARE)
+        self._throttle = Throttle(handle.load, self._on_rested, _BUSY_SHARE, _BUSY_SIZE_DIVISOR)
         self._has_rested = False
         self._dropper = Dropper(handle, self._throttle)
         self._sender: Sender | None = None

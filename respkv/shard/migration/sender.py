@@ -149,6 +149,8 @@ class Sender:
             return
         if self._request is None:
             rows_max = self._machine.engine.tunables.migration_part_rows
+            if copy.is_scanning:
+                rows_max = self._throttle.request_keys(rows_max)
             try:
                 self._request = request_args(self._with_definitions(copy.next_part(rows_max)))
             except ColdRead as cold:

@@ -52,10 +52,17 @@ class Load:
 class Throttle:
     """Makes one job rest after each request, so that clients wait for at most one. `on_rested` ends each rest."""
 
-    def __init__(self, load: Load, on_rested: Callable[[], None], share: float = BUSY_SHARE) -> None:
+    def __init__(
+        self,
+        load: Load,
+        on_rested: Callable[[], None],
+        share: float = BUSY_SHARE,
+        size_divisor: int = _BUSY_SIZE_DIVISOR,
+    ) -> None:
         self._load = load
         self._on_rested = on_rested
         self._share = share
+        self._size_divisor = size_divisor
         self._request_began_at = NEVER
         self._cpu_before_s = 0.0
         self._period_s = 0.0  # the last throttled request and its rest
@@ -70,7 +77,7 @@ class Throttle:
         if not self._load.is_busy:
             return keys_max
         commands = int(self._load.commands_per_s * self._period_s)
-        return min(keys_max, max(1, keys_max // _BUSY_SIZE_DIVISOR, commands))
+        return min(keys_max, max(1, keys_max // self._size_divisor, commands))
 
     @property
     def is_resting(self) -> bool:

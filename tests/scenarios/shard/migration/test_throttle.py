@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+import pytest
+
 from respkv.shard.pipeline.background import Load
 from tests.scenarios.shard.migration.support import MigrationSim
 from tests.sim.slot_moves import run_handover_until
@@ -40,13 +42,14 @@ def test_a_busy_node_copies_and_drops_more_slowly_than_an_idle_one():
         assert 2 * idle_s < busy_s < 5 * idle_s
 
 
-def test_the_requests_of_a_busy_node_keep_their_size():
+@pytest.mark.parametrize(("is_busy", "requests"), [(False, 10), (True, 20)])
+def test_the_requests_of_a_busy_node_are_smaller(is_busy, requests):
     with MigrationSim(migration_part_rows=20, migration_delete_keys=20) as sim:
         sim("MSET " + " ".join(f"{{g}}{number} v" for number in range(200)))
-        with patch.object(Load, "is_busy", True):
+        with patch.object(Load, "is_busy", is_busy):
             sim.migrate("g")
-        assert 10 <= len(sim.events("part_proposed")) <= 14
-        assert 10 <= len(sim.events("drop_proposed")) <= 14
+        assert requests <= len(sim.events("part_proposed")) <= requests + 4
+        assert requests <= len(sim.events("drop_proposed")) <= requests + 4
 
 
 def test_a_busy_node_rests_between_reading_a_part_and_writing_it():
