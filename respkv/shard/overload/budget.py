@@ -29,11 +29,16 @@ class Budget:
         self.costs = Costs()
         self.stats = LineStats()
         self.now = clock.now
+        self._cpu_s = clock.cpu_s
         self._contended_at = 0.0
 
     def until(self, now: float) -> float:
         """Returns when work that starts at `now` must end. It leaves half of the budget to other work."""
         return now + max(SHARE_S, self.left_s / 2)
+
+    def off_cpu_s(self) -> float:
+        """Reads a clock that advances only while the event loop waits, as for a processor."""
+        return self.now() - self._cpu_s()
 
     def note_contention(self) -> None:
         self.is_contended, self._contended_at = True, self.now()

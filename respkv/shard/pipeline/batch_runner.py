@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import chain
+from math import inf
 from typing import Any
 
 from respkv import errors
@@ -43,6 +44,19 @@ def _may_stop(batches: list[ClientBatch], count: int) -> bool:
             return batch.is_divisible if count < len(batch.sinks) else type(batch.runs[-1]) is Ops
         count -= len(batch.sinks)
     return False
+
+
+def _costs_of(result: Result, large_replies: dict[int, int], off_cpu_s: float) -> dict[int, float]:
+    """Returns the costs of an execution's slow commands and large replies, by position.
+
+    Any command looks slow if the process is preempted meanwhile, so they share a deduction of `off_cpu_s`.
+    """
+    slow_s = sum(seconds for _, _, seconds in result.slow)
+    share = 1 - min(max(off_cpu_s / slow_s, 0), 1) if slow_s else 0
+    costs_s = {position: seconds * share for position, _, seconds in result.slow}
+    for position, size in large_replies.items():
+        costs_s[position] = costs_s.get(position, 0.0) + delivery_s(size)
+    return costs_s
 
 
 def _prepare_replies(replies: list[Any], sinks: list[Sink], check: Check) -> None:
@@ -91,6 +105,7 @@ class BatchRunner:
             body += map(memoryview, batch.body)
             sinks += batch.sinks
         replies, budget, execution = ReplyBudget(batches, self._backlog), self._budget, self._execution
+        off_cpu_s = budget.off_cpu_s() if budget.is_contended else inf
         try:
             result = machine.run(
                 now_ms,
@@ -127,7 +142,7 @@ class BatchRunner:
         else:
             budget.left_s -= result.took_s
         if budget.is_contended and not execution.has_awaited_disk:
-            self._note_costs(batches, sinks, result, replies.sizes)
+            self._note_costs(batches, sinks, _costs_of(result, replies.sizes, budget.off_cpu_s() - off_cpu_s))
             is_slow |= delivery_s(replies.admitted_bytes) > SLICE_S
         if is_slow:  # its replies may be large
             _prepare_replies(result.replies, sinks, machine.suspender.check)
@@ -144,18 +159,16 @@ class BatchRunner:
         else:
             self._hooks.on_forwarded_flush(origin.node, origin.request, flush._replace(position=token))
 
-    def _note_costs(
-        self, batches: list[ClientBatch], sinks: list[Sink], result: Result, large_replies: dict[int, int]
-    ) -> None:
+    def _note_costs(self, batches: list[ClientBatch], sinks: list[Sink], costs_s: dict[int, float]) -> None:
         """Records the costs of the commands that were costly, or were expected to be, also for their nodes."""
-        costs_s = {position: delivery_s(size) for position, size in large_replies.items()}
-        for position, _, seconds in result.slow:
-            costs_s[position] = costs_s.get(position, 0.0) + seconds
         commands = [*chain.from_iterable(batch.commands for batch in batches)]
         # Only its own node knows which commands of a forwarded turn were expected to be costly.
         in_turn = any(batch.turn_s and batch.origin for batch in batches)
-        expected = range(len(commands)) if in_turn else self._budget.costs.candidates(commands)
-        for position in sorted(costs_s.keys() | expected):
+        positions = set(range(len(commands)) if in_turn else self._budget.costs.candidates(commands))
+        # Less work would fit into one turn anyway, and may be only a garbage collection.
+        if sum(costs_s.values()) >= self._batcher.tunables.slow_run_s / 2:
+            positions.update(costs_s)
+        for position in sorted(positions):
             on_cost = sinks[position][0].on_cost
             self._budget.note_cost(commands[position], costs_s.get(position, 0.0), on_cost, is_in_turn=in_turn)
 

@@ -137,3 +137,19 @@ def test_a_follower_does_not_send_all_waiting_writes_with_each_batch():
         wires, batches = [sim.connect("b") for _ in range(40)], sim.record(FORWARD)
         assert exchange(wires, *["DEL key"] * 400) == [[0] * 400] * 40
         assert sum(batch[4].count(b"DEL") for batch in batches) < 3 * 16_000
+
+
+@pytest.mark.parametrize(("pause_s", "is_preempted"), [(0.004, False), (0.03, True)], ids=["collection", "preemption"])
+def test_a_pause_during_a_command_does_not_make_it_costly(pause_s, is_preempted):
+    with Sim(nodes=1) as sim:
+        budget, off_cpu_s = sim.handle("a").budget, [0.0]
+        budget.off_cpu_s = lambda: off_cpu_s[0]
+
+        def cost_s(spec, _args):
+            off_cpu_s[0] += pause_s * is_preempted
+            return pause_s * (spec.name == "del")
+
+        charge(sim.world, cost_s)
+        budget.note_contention()
+        sim.call("a", "DEL key")
+        assert budget.costs.of([b"DEL", b"key"]) == 0
