@@ -82,7 +82,7 @@ class Caller:
     def expect(self, value_bytes: int) -> None:
         """Tells the caller that a reply will hold a value of `value_bytes`, which takes time to read and transfer."""
 
-    def on_replies_omitted(self) -> None:
+    def on_replies_unlogged(self) -> None:
         """Called if the replies to a forwarded batch are too large for its log entry."""
 
     def postpone(self) -> None:

@@ -150,7 +150,7 @@ class Forwarded(Caller):
         self.value_bytes += value_bytes
         self._send_delay(value_bytes)
 
-    def on_replies_omitted(self) -> None:
+    def on_replies_unlogged(self) -> None:
         """Responds however late the entry commits, because no other copy exists. The sender has its own timeout."""
         self.on_overdue = lambda _error: None
 

@@ -6,7 +6,8 @@ forwarding node then waits for the response. Only if that is lost does it use th
 fails with `-TIMEOUT`. The node does not repeat the read, which could then see later writes of its own client.
 
 A reply can be read again if its command wrote nothing, and no later command of the batch writes one of its keys, as in
-`GET job`, `DEL job`. The commands of a transaction are judged one by one, and a script as a whole.
+`GET job`, `DEL job`. The commands of a transaction are judged one by one, and a script as a whole. A script, or a
+command such as FLUSHDB, may access any key.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from respkv.commands.core.table import COMMANDS
 from respkv.reply_limit import size_of
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.protocol.entry import OMITTED_REPLY
-from respkv.shard.protocol.operations import can_read, keys_of
+from respkv.shard.protocol.operations import can_read, keys_of, uses_only_named_keys
 from respkv.shard.protocol.runs import AS_OP, LargePut, Puts, command_of, sent_by
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, transaction_of
 from respkv.shard.state.scripts import runs_scripts
@@ -35,7 +36,7 @@ def omit_reads(batch: ClientBatch, writing_scripts: Collection[int]) -> list[Any
     `writing_scripts` has the positions of the batch's commands in which a script may have written.
     """
     replies, position = list(batch.replies), len(batch.replies)
-    written_later: set[bytes] = set()
+    written_later: set[bytes | None] = set()
     for run in reversed(batch.runs):
         if isinstance(run, Puts):
             written_later.update(run.keys)
@@ -48,8 +49,11 @@ def omit_reads(batch: ClientBatch, writing_scripts: Collection[int]) -> list[Any
     return replies
 
 
-def _logged(args: list[bytes], reply: Any, scripts_write: bool, written_later: set[bytes]) -> Any:
-    """Returns what the log holds in place of `reply`. Adds the keys that the command may write to `written_later`."""
+def _logged(args: list[bytes], reply: Any, scripts_write: bool, written_later: set[bytes | None]) -> Any:
+    """Returns what the log holds in place of `reply`.
+
+    Adds the keys that the command may write to `written_later`, in which None stands for any key.
+    """
     database, words = command_of(args)
     if words[0] == AS_OP:
         args = sent_by(database, b"", words := words[2:])
@@ -58,7 +62,12 @@ def _logged(args: list[bytes], reply: Any, scripts_write: bool, written_later: s
         for position in reversed(range(len(commands))):
             reply[position] = _logged(commands[position], reply[position], scripts_write, written_later)
     elif not (can_read(args) or (words[0] in COMMANDS and runs_scripts(words) and not scripts_write)):
-        written_later.update(keys_of(args))
-    elif words[0] != WATCH_OP and size_of(reply) > SHORT_REPLY_BYTES and written_later.isdisjoint(keys_of(args)):
+        written_later.update(keys_of(args) if uses_only_named_keys(args) else [None])
+    elif words[0] != WATCH_OP and size_of(reply) > SHORT_REPLY_BYTES and _is_unchanged(args, written_later):
         return OMITTED_REPLY
     return reply
+
+
+def _is_unchanged(args: list[bytes], written_later: set[bytes | None]) -> bool:
+    """Whether none of the keys that a command may have read is written later."""
+    return written_later.isdisjoint([None, *keys_of(args)]) if uses_only_named_keys(args) else not written_later

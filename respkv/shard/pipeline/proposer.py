@@ -182,7 +182,7 @@ class Proposer:
                     if self._hooks.protocol_of(batch.origin.node) >= OMITS_SINCE_PROTOCOL:
                         replies = omit_reads(batch, {position - first for position in writing_scripts})
                     if not (encoded := encode_replies(replies, bytes_max)):
-                        batch.callers[0].on_replies_omitted()
+                        batch.callers[0].on_replies_unlogged()
                 origins.append(Origin(batch.origin.node, batch.origin.request, encoded))
             first += len(batch.sinks)
         return origins

@@ -136,9 +136,22 @@ def test_a_large_read_survives_a_leadership_transfer_that_overtakes_its_response
         (["MULTI", "LRANGE jobs 0 -1", "DEL jobs", "EXEC"], [b"OK", b"QUEUED", b"QUEUED", [[JOB], 1]]),
         (["INCR n", "GET page", "DEL page"], [1, PAGE, 1]),
         (["INCR n", "GET page", "SET page new"], [1, PAGE, b"OK"]),
-        ([READING_SCRIPT, POPPING_SCRIPT], [LOST, JOB]),
+        ([POPPING_SCRIPT, READING_SCRIPT], [JOB, LOST]),
+        (["MULTI", "GET page", "FLUSHDB", "EXEC"], [b"OK", b"QUEUED", b"QUEUED", [PAGE, b"OK"]]),
+        (["INCR n", "GET page", ["EVAL", "return redis.call('DEL', 'page')", 0]], [1, PAGE, 1]),
+        (["INCR n", ["EVAL", "return redis.call('GET', 'page')", 0], "DEL page"], [1, PAGE, 1]),
     ],
-    ids=["pop", "pop in a transaction", "read and delete in a transaction", "deleted", "overwritten", "script"],
+    ids=[
+        "pop",
+        "pop in a transaction",
+        "read and delete in a transaction",
+        "deleted",
+        "overwritten",
+        "script",
+        "flushed",
+        "undeclared deletion",
+        "undeclared read",
+    ],
 )
 def test_a_reply_that_cannot_be_read_again_survives_the_loss_of_the_leader(sim, commands, expected):
     client, held = send_without_response(sim, "b", *commands)
