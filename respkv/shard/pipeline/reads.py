@@ -517,7 +517,7 @@ class Reads:
             else:
                 costly += own
         self._queue_as_batches(costly)
-        return cheap + others
+        return others[:1] + cheap + others[1:]  # large values alone could fill every response
 
     def _separate(self, reads: list[Read]) -> list[list[Read]]:
         """Groups `reads` by request. Those whose sender has a request in flight return to the queue."""
@@ -570,12 +570,13 @@ class Reads:
                 read.answer(value)
         if len(content) < len(reads):  # the leader limited the size or the time of its response
             self._requeue(reads[len(content) :])
-            self._budget.note_contention()
+            if (unanswered := reads[len(content)]) is not None and not is_cheap(unanswered.args):
+                self._budget.note_contention()
             if not content and (first := reads[0]) is not None:
                 own = [read for read in self.waiting if read.sender == first.sender]
                 self.waiting = [read for read in self.waiting if read.sender != first.sender]
                 self._queue_as_batches(own)
-        if self._budget.is_contended:  # the shard is making progress
+        if len(content) < len(reads) or self._budget.is_contended:  # the shard is making progress
             self.postpone(self._batcher.new_deadline())
 
     def _requeue(self, reads: list[Read | None]) -> None:

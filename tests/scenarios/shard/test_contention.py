@@ -153,3 +153,17 @@ def test_a_pause_during_a_command_does_not_make_it_costly(pause_s, is_preempted)
         budget.note_contention()
         sim.call("a", "DEL key")
         assert budget.costs.of([b"DEL", b"key"]) == 0
+
+
+@pytest.mark.parametrize("is_contended", [False, True])
+def test_large_values_do_not_starve_other_forwarded_reads(is_contended):
+    with Sim(follow_clients=False) as sim:
+        sim.call("a", [b"SET", b"page", bytes(60_000)])
+        if is_contended:
+            sim.handle("b").budget.note_contention()
+        wires = [sim.send("b", *["GET page"] * 20) for _ in range(10)]
+        other = sim.send("b", "HGETALL hash")
+        for wire in wires * 2:
+            wire.outcomes()
+            wire.send(*["GET page"] * 20)
+        assert other.has_reply
