@@ -62,7 +62,10 @@ class Budget:
         return cost_s
 
     def note_cost(self, args: list[bytes], cost_s: float, on_cost: OnCost, *, is_in_turn: bool = False) -> None:
-        """Records the measured cost of a command. `on_cost` tells the command's node, unless that expects no cost."""
+        """Records the measured cost of a command, and reports it to the command's node through `on_cost`.
+
+        A cheap command is reported only if it was expected to be costly: here, or by the node that gave it a turn.
+        """
         if (signature := signature_of(args)) is not None and (self.costs.note(signature, cost_s) or is_in_turn):
             on_cost(signature, cost_s)
 

@@ -36,6 +36,7 @@ from respkv.shard.state.scripts import runs_scripts
 QUEUE_COMMANDS_MAX: Final = 32_000
 """Until this many are queued, cheap commands take no turns, which would double their cost."""
 PIPELINE_COMMANDS_MIN: Final = 64
+"""This many commands of one sender in a batch are a long pipeline."""
 _TURN_SHARE: Final = 0.8  # of the time of an execution, so that most turns fit into one
 _NOTIFY_EVERY_S: Final = 1.0
 
@@ -249,7 +250,7 @@ class Turns:
                 inflight.held = {rest: held} | inflight.held
                 break
         turn = splitting.join(taken)
-        if cost_s - CHEAP_S * len(turn.sinks) >= self.turn_s_max / 2:  # assumed costs would prolong it forever
+        if cost_s - CHEAP_S * len(turn.sinks) >= self.turn_s_max / 2:  # assumed costs would never end contention
             self._budget.note_contention()
         turn.turn_s = cost_s or CHEAP_S
         return turn

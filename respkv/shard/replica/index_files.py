@@ -312,7 +312,7 @@ class IndexFiles:
                 self._wait_for(partial(frames.write, payloads))
                 payloads.clear()
                 require_space()
-            self._awaited = self._worker.pause  # it may still be a job that has failed
+            self._awaited = self._worker.pause  # a failed job has not reset it
             self._suspender.wait()  # nothing waits for the file, so clients wait for one part at most
         self._wait_for(finish)
         return frames.offset
