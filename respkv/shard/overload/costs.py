@@ -11,7 +11,7 @@ A wrong prediction affects only the order in which senders are served, and the c
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache
 from itertools import compress, count
 from operator import itemgetter
@@ -121,22 +121,25 @@ class Costs:
 
     def of(self, args: list[bytes]) -> float:
         """Returns the expected cost of a command, or 0 unless it is costly."""
-        names = self._costly_names  # a signature takes half as long as a small command
-        if not names or (args[0].upper() not in names and args[0] not in _WRAPPERS):
+        if not (names := self._costly_names):
+            return 0.0
+        name = args[2] if args[0] == BY_OP else args[0]
+        if name.upper() not in names and name not in _WRAPPERS:  # a signature takes half as long as a small command
             return 0.0
         signature = signature_of(args)
         return 0.0 if signature is None else self.of_signature(signature)
 
-    def candidates(self, commands: list[list[bytes]]) -> list[int]:
-        """Returns the positions of those `commands` of a batch for which `of` may return a cost. It is much faster."""
-        if not self._costly_names:
-            return []
-        names = _WRAPPERS.union(self._costly_names)
-        return list(compress(count(), map(names.__contains__, map(_NAME, commands))))
+    def costly_positions(self, commands: list[list[bytes]]) -> Iterator[int]:
+        """Yields the positions of those `commands` of a batch that are expected to be costly."""
+        if self._costly_names:
+            names = _WRAPPERS.union(self._costly_names)
+            for position in compress(count(), map(names.__contains__, map(_NAME, commands))):
+                if self.of(commands[position]):
+                    yield position
 
     def any_of(self, commands: list[list[bytes]]) -> bool:
         """Whether any of the `commands` of a batch is expected to be costly."""
-        return any(self.of(commands[position]) for position in self.candidates(commands))
+        return next(self.costly_positions(commands), None) is not None
 
     def of_signature(self, signature: Signature) -> float:
         estimates = self._estimates

@@ -164,7 +164,7 @@ class BatchRunner:
         commands = [*chain.from_iterable(batch.commands for batch in batches)]
         # Only its own node knows which commands of a forwarded turn were expected to be costly.
         in_turn = any(batch.turn_s and batch.origin for batch in batches)
-        positions = set(range(len(commands)) if in_turn else self._budget.costs.candidates(commands))
+        positions = set(range(len(commands)) if in_turn else self._budget.costs.costly_positions(commands))
         # Less work would fit into one turn anyway, and may be only a garbage collection.
         if sum(costs_s.values()) >= self._batcher.tunables.slow_run_s / 2:
             positions.update(costs_s)

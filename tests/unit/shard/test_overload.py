@@ -37,14 +37,14 @@ def test_a_cost_is_predicted_from_similar_commands(costly, cheap, command, is_co
     assert costs.any_of([words("GET a"), sent_by(3, b"", words(command))]) == is_costly
 
 
-def test_a_command_is_no_candidate_once_it_has_become_cheap():
+def test_a_command_is_not_costly_once_it_has_become_cheap():
     costs, commands = Costs(), [words("GET a"), words("HGETALL c")]
     for key in "ab":
         costs.note(signature_of(words(f"HGETALL {key}")), 0.01)
-    assert costs.candidates(commands) == [1]
+    assert list(costs.costly_positions(commands)) == [1]
     for key in "ab":
         costs.note(signature_of(words(f"HGETALL {key}")), 0.00001)
-    assert costs.candidates(commands) == []
+    assert list(costs.costly_positions(commands)) == []
 
 
 def test_all_routes_give_a_command_the_same_signature():
