@@ -38,6 +38,7 @@ QUEUE_COMMANDS_MAX: Final = 32_000
 PIPELINE_COMMANDS_MIN: Final = 64
 """This many commands of one sender in a batch are a long pipeline."""
 _TURN_SHARE: Final = 0.8  # of the time of an execution, so that most turns fit into one
+_DROPS_PER_TICK_MAX: Final = 10_000  # commands; dropping one takes as long as executing a cheap one
 _NOTIFY_EVERY_S: Final = 1.0
 
 _BySender = dict[Any, list[ClientBatch]]
@@ -321,12 +322,14 @@ class Turns:
         batches: _BySender = {sender: [] for sender in departed}
         for batch, held in inflight.held.items():
             batches.get(held.sender, []).append(batch)
+        stats = self._budget.stats
+        dropped_max = stats.dropped + _DROPS_PER_TICK_MAX
         for sender, own in batches.items():
-            if all(_may_drop(args) for batch in own for args in batch.commands):
+            if stats.dropped < dropped_max and all(_may_drop(args) for batch in own for args in batch.commands):
                 self._backlog.drop_later_commands(sender)
                 for batch in own:
                     del inflight.held[batch]
-                    self._budget.stats.dropped += count_commands(batch.runs)
+                    stats.dropped += count_commands(batch.runs)
                     inflight.fail(batch, errors.dropped())
 
 

@@ -150,8 +150,8 @@ def test_a_pause_during_a_command_does_not_make_it_costly(pause_s, is_preempted)
             return pause_s * (spec.name == "del")
 
         charge(sim.world, cost_s)
-        budget.note_contention()
-        sim.call("a", "DEL key")
+        budget.note_slow_read([b"KEYS", b"*"])
+        sim.connect("a").pipeline("MULTI", "DEL key", "EXEC")
         assert budget.costs.of([b"DEL", b"key"]) == 0
 
 
@@ -167,3 +167,16 @@ def test_large_values_do_not_starve_other_forwarded_reads(is_contended):
             wire.outcomes()
             wire.send(*["GET page"] * 20)
         assert other.has_reply
+
+
+def test_one_tick_drops_a_limited_number_of_commands(monkeypatch):
+    monkeypatch.setattr(turns, "_DROPS_PER_TICK_MAX", 100)
+    with Sim(nodes=1) as sim:
+        charged(sim)
+        for _ in range(20):
+            sim.send("a", *["LREM big 0 x"] * 100).socket.close()
+        stats = sim.handle("a").budget.stats
+        sim.run_until(lambda: stats.dropped)
+        assert stats.dropped <= 200
+        sim.run(3)
+        assert stats.dropped > 1000
