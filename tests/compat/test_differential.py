@@ -298,13 +298,16 @@ def test_replacing_a_large_value_keeps_the_hashtable_encoding(redis: SocketTarge
 
 
 def test_command_info_matches_redis(redis: SocketTarget) -> None:
-    """Ignores notes, which have our own wording, and the arity of commands with a Redis 7.2 option (`WITHSCORE`)."""
+    """Ignores notes, which have our own wording, and the arity of commands with a Redis 7.2 option (`WITHSCORE`).
+
+    The tips are those of Redis 8, with which test_redis_8.py compares them.
+    """
 
     def canonical(entry: list[Any]) -> list[Any]:
         specs = [dict(zip(spec[::2], spec[1::2], strict=True)) | {b"notes": b""} for spec in entry[8]]
         children = [canonical(child) for child in entry[9] if child[0] in known]
         head = entry[:1] if entry[0] in {b"zrank", b"zrevrank"} else entry[:2]
-        return [*head, sorted(entry[2]), *entry[3:6], sorted(entry[6]), sorted(entry[7]), specs, sorted(children)]
+        return [*head, sorted(entry[2]), *entry[3:6], sorted(entry[6]), specs, sorted(children)]
 
     children = [spec for container in COMMANDS.values() for spec in container.subcommands.values()]
     known = {spec.name.encode() for spec in children if spec.since < "7.1"}
