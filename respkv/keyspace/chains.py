@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from respkv.storage.batch import Batch, State, Suspends, Written
-from respkv.storage.engine import Reader
+from respkv.storage.engine import KeyReader, Reader
 from respkv.storage.record import Record
 
 
@@ -12,8 +12,8 @@ class ChainBatch(Batch):
 
     __slots__ = ("_chains",)
 
-    def __init__(self, engine: Reader, suspender: Suspends | None = None) -> None:
-        super().__init__(engine, suspender)
+    def __init__(self, engine: Reader, suspender: Suspends | None = None, stored: KeyReader | None = None) -> None:
+        super().__init__(engine, suspender, stored)
         self._chains: dict[bytes, tuple[State, list[Record]]] = {}  # the first record, and the deltas after it
 
     def put_delta(self, key: bytes, delta: Record) -> None:

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, Protocol
 
 from respkv.storage import delta, record
-from respkv.storage.engine import Reader
+from respkv.storage.engine import KeyReader, Reader
 from respkv.storage.patch import Patch, delta_for
 from respkv.storage.record import (
     CLEAR_FIELD,
@@ -67,7 +67,8 @@ class Batch:
     """Changes to a storage engine that are applied atomically, by `Writer.append` or `Bitcask.commit`.
 
     Reads see the batch's own changes first, then the engine's data. Only the last change to each key is kept and
-    written. The engine is unchanged until the commit, so a dropped batch has no effect.
+    written. The engine is unchanged until the commit, so a dropped batch has no effect. If `stored` is given,
+    it answers the lookups of single keys in place of the engine.
 
     Attributes:
         changes: the `State` of each key that was written and not removed by a later `clear`.
@@ -76,11 +77,12 @@ class Batch:
         put_bytes: the total size of the values that were put or that `whole` has built, even if overwritten since.
     """
 
-    __slots__ = ("_clears", "_engine", "_suspender", "changes", "cleared", "forgot", "put_bytes")
+    __slots__ = ("_clears", "_engine", "_stored", "_suspender", "changes", "cleared", "forgot", "put_bytes")
 
-    def __init__(self, cask: Reader, suspender: Suspends | None = None) -> None:
+    def __init__(self, cask: Reader, suspender: Suspends | None = None, stored: KeyReader | None = None) -> None:
         self._suspender = suspender
         self._engine = cask
+        self._stored = cask if stored is None else stored
         self.changes: dict[bytes, State] = {}
         self.cleared: list[range] = []
         self.forgot = False
@@ -196,14 +198,14 @@ class Batch:
         """
         state = self.changes.get(key)
         if state is None:
-            return self._engine.get(key, bucket) if self._reads_through(key) else None
+            return self._stored.get(key, bucket) if self._reads_through(key) else None
         if isinstance(state, Patch):
             return Record(record.STRING, state.expire_ms, bytes(self.whole(key, state)))
         if isinstance(state, LargeRecord):
             return Record(record.STRING, 0, state.value)
         if isinstance(state, Record):
             if state.expire_ms < 0:
-                found = self._engine.get(key, bucket)
+                found = self._stored.get(key, bucket)
                 return found and found._replace(expire_ms=self.expire_of(key))
             return state if state.type else None
         return Record(record.STRING, 0, state)
@@ -211,7 +213,7 @@ class Batch:
     def fingerprint(self, key: bytes) -> bytes:
         """Returns a checksum of the key's contents as of this batch, or a fixed marker for a pending `LargeRecord`."""
         if key not in self.changes:
-            return self._engine.fingerprint(key) if self._reads_through(key) else b""
+            return self._stored.fingerprint(key) if self._reads_through(key) else b""
         if isinstance(self.changes[key], LargeRecord):
             return b"long"
         return record.fingerprint_of(key, self.get(key))
@@ -221,13 +223,13 @@ class Batch:
         if state is not None:
             return not _is_gone(state)
         bucket = self._engine.bucket_of(key) if bucket is None else bucket
-        return self._engine.has(key, bucket) and not (self.cleared and self.is_cleared(bucket))
+        return self._stored.has(key, bucket) and not (self.cleared and self.is_cleared(bucket))
 
     def is_live(self, key: bytes, now_ms: int) -> bool:
         """Whether `key` exists as of this batch and has not expired at `now_ms`."""
         state = self.changes.get(key)
         if state is None:
-            return self._reads_through(key) and self._engine.is_live(key, now_ms)
+            return self._reads_through(key) and self._stored.is_live(key, now_ms)
         if not isinstance(state, _EXPIRING):
             return True
         if state is GONE or state is EXPIRED:
@@ -242,7 +244,7 @@ class Batch:
         """Returns the expiry of `key` in Unix milliseconds; 0 if it has none or is absent."""
         state = self.changes.get(key)
         if state is None:
-            expire_ms = self._engine.expiry(key)
+            expire_ms = self._stored.expiry(key)
             return expire_ms if expire_ms and self._reads_through(key) else 0
         return delta.expiry_of(state.expire_ms) if isinstance(state, _EXPIRING) else 0
 
@@ -250,7 +252,7 @@ class Batch:
         """Like `expire_of`, but returns None if `key` is absent. A key that has expired is not absent."""
         state = self.changes.get(key)
         if state is None:
-            return None if self.cleared and not self._reads_through(key) else self._engine.stored_expiry(key)
+            return None if self.cleared and not self._reads_through(key) else self._stored.stored_expiry(key)
         return None if _is_gone(state) else self.expire_of(key)
 
     def keys_in(self, bucket: int) -> Iterable[bytes]:

@@ -1,7 +1,7 @@
 """The interface between a storage engine and the code above it. `respkv.storage.opening` opens an engine.
 
-Only the owner of an engine uses the whole of `Engine`. Other code names the part that it needs: `Statistics`; `Reader`,
-which adds access to keys; `Writer`, which adds applying entries; or `Maintenance`.
+Only the owner of an engine uses the whole of `Engine`. Other code names the part that it needs: `Statistics`;
+`KeyReader`; `Reader`, which has both and all other reads; `Writer`, which adds applying entries; or `Maintenance`.
 
 An engine stores the keys of one shard replica. It applies the records of each Raft log entry atomically, together with
 the entry's index, so after a crash `applied` tells exactly which entries have to be replayed. Entries carry their
@@ -362,8 +362,44 @@ class Statistics(Protocol):
         """The memory used by `key`, including its share of the key index and of the table of expiries."""
 
 
-class Reader(Statistics, Protocol):
-    """Reads the keys of an engine. Where a method takes both a key and a `bucket`, that is the key's own bucket."""
+class KeyReader(Protocol):
+    """Looks up single keys. Where a method takes both a key and a `bucket`, that is the key's own bucket."""
+
+    def has(self, key: bytes, bucket: int) -> bool:
+        """Whether `key` is stored, expired or not."""
+
+    def is_live(self, key: bytes, now_ms: int) -> bool:
+        """Whether `key` is stored and has not expired at `now_ms`."""
+
+    def stored_expiry(self, key: bytes) -> int | None:
+        """The expiry of `key` in milliseconds, even if it has passed; 0 if it has none, and None if it is absent."""
+
+    @property
+    def expiry(self) -> Callable[[bytes], int | None]:
+        """Maps a key to its expiry in milliseconds; None if it has none or is absent. A write may replace it."""
+
+    def type_of(self, key: bytes) -> int:
+        """The type code stored with `key`: 1 for a string, another caller-defined code, or 0 if it is absent."""
+
+    def get(self, key: bytes, bucket: int | None = None) -> Record | None:
+        """The value and current expiry of `key`; None if it is absent. For a type other than string, the value is that
+        of the base."""
+
+    def find(self, key: bytes, before_read: Callable[[bytes], None] | None = None) -> bytes | Record | Measure | None:
+        """Like `get`, but avoids loading large values: it may return their `Measure` instead. A string without expiry
+        may be returned as `bytes`.
+
+        If obtaining that metadata needs a read of a record that may be large, `before_read(key)` is called first.
+        That callback may let maintenance run, and apply entries that leave the value of `key` unchanged.
+        """
+
+    def fingerprint(self, key: bytes) -> bytes:
+        """A short checksum of `key` and its contents, equal on all replicas; empty if it is absent. It reads the
+        whole value if `key` has deltas."""
+
+
+class Reader(Statistics, KeyReader, Protocol):
+    """Reads and lists the keys of an engine."""
 
     path: Path
     cache: ReadCache
@@ -395,38 +431,11 @@ class Reader(Statistics, Protocol):
 
     def __contains__(self, key: bytes) -> bool: ...
 
-    def has(self, key: bytes, bucket: int) -> bool:
-        """Whether `key` is stored, expired or not."""
-
-    def is_live(self, key: bytes, now_ms: int) -> bool:
-        """Whether `key` is stored and has not expired at `now_ms`."""
-
-    def stored_expiry(self, key: bytes) -> int | None:
-        """The expiry of `key` in milliseconds, even if it has passed; 0 if it has none, and None if it is absent."""
-
-    expiry: Callable[[bytes], int | None]
-    """Maps a key to its expiry in milliseconds; None if it has none or is absent. A write may replace the callable."""
-
-    def type_of(self, key: bytes) -> int:
-        """The type code stored with `key`: 1 for a string, another caller-defined code, or 0 if it is absent."""
-
-    def get(self, key: bytes, bucket: int | None = None) -> Record | None:
-        """The value and current expiry of `key`; None if it is absent. For a type other than string, the value is that
-        of the base."""
-
     def get_plain(
         self, bucket: int, key: bytes, now_ms: Callable[[], int] = end_of_time
     ) -> bytes | Literal[False] | None:
         """A shortcut for GET: the value of a short or medium string (`respkv.storage.cache`), which it caches, or None
         if `key` is absent. False if the string has expired by the clock `now_ms`, or the caller has to use `get`."""
-
-    def find(self, key: bytes, before_read: Callable[[bytes], None] | None = None) -> bytes | Record | Measure | None:
-        """Like `get`, but avoids loading large values: it may return their `Measure` instead. A string without expiry
-        may be returned as `bytes`.
-
-        If obtaining that metadata needs a read of a record that may be large, `before_read(key)` is called first.
-        That callback may let maintenance run, but no entry may be applied meanwhile.
-        """
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:
         """The metadata of `key` if its value is large (`Tunables.large_string_bytes`), otherwise None."""
@@ -452,10 +461,6 @@ class Reader(Statistics, Protocol):
 
     def has_deltas(self, key: bytes) -> bool:
         """Whether `key` is stored as more than one record."""
-
-    def fingerprint(self, key: bytes) -> bytes:
-        """A short checksum of `key` and its contents, equal on all replicas; empty if it is absent. It reads the
-        whole value if `key` has deltas."""
 
     # --- reading parts of a stored string
 
