@@ -61,7 +61,7 @@ def _create(
 
 def _add(db: Db, value: BloomValue, items: Sequence[bytes]) -> list[bool | RespError]:
     """The replies end with an error at the first item that does not fit."""
-    if db.engine.fetcher.is_cold:
+    if db.fetcher.is_cold:
         read_together(db.engine, value.uncached_for_items(items))
     replies: list[bool | RespError] = []
     try:
@@ -83,7 +83,7 @@ def _look_up(db: Db, key: bytes, items: Sequence[bytes]) -> list[bool]:
         value = None
     if value is None:
         return [False] * len(items)
-    if db.engine.fetcher.is_cold:
+    if db.fetcher.is_cold:
         read_together(db.engine, value.uncached_for_items(items))
     return [item in value for item in items]
 

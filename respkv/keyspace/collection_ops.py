@@ -95,9 +95,17 @@ class CollectionOps(WriteTxn):
 
     def _root(self, key: bytes, whole: bool) -> Page | None:
         """The root page of a collection of any type. Raises RespError (WRONGTYPE) for a string."""
-        batch, engine = self.batch, self.engine
+        batch, engine = self.batch, self._engine
         state = None if batch is None else batch.changes.get(key)
-        if state is None or is_expiry(state):
+        if state is not None and not is_expiry(state):
+            root = self._changed_root(key, state)
+            if root is None and not self.exists(key):
+                return None
+        elif self.is_ahead and self._in_flight.has_change(key):
+            if not self.exists(key):
+                return None
+            root = self._root_in_flight(key)
+        else:
             version = engine.record_version(key)
             if version is None:
                 return None
@@ -107,15 +115,21 @@ class CollectionOps(WriteTxn):
             elif 0 < (engine.expiry(key) or 0) <= self.now_ms:
                 return None
             root = self.pages.at_version(key, version)
-        else:
-            root = self._changed_root(key, state)
-            if root is None and not self.exists(key):
-                return None
         if root is None:
             raise errors.wrong_type()
         if whole and 0 < root.due_ms <= self.now_ms:
             return timers.without_expired(self, key, root)
         return root
+
+    def _root_in_flight(self, key: bytes) -> Page | None:
+        """The root page of the live key `key`, which an entry in flight has changed; None if it is a string."""
+        if (changes := self._in_flight.last_write(key)) is not None:
+            if (root := changes.roots.get(key)) is not None and self.pages.reuse(root):
+                return root
+            if self.type_of(key) == STRING:
+                return None
+            self.wait_for_log()  # the page was evicted or discarded
+        return self.pages.applied(key)
 
     def _changed_root(self, key: bytes, state: State) -> Page | None:
         """The root page of `key`, whose pending change in the open write transaction is `state`; None unless that

@@ -64,7 +64,6 @@ class Db(StringOps, CollectionOps):
     ) -> None:
         """`now` is the clock, in seconds, by which slow commands are suspended. `slot_record` saves reading it."""
         super().__init__(engine, now, slot_record)
-        self._now = now
         self.writer_pages = self.pages
         """The page cache of the `Db` that executes commands, which differs from `pages` in a `reader`."""
         self.polls = Polls()
@@ -151,7 +150,7 @@ class Db(StringOps, CollectionOps):
                 changes.raws.add(key)
             batch.put(key, plain, STRING, at_ms)
         elif self.patches and at_ms <= EXPIRY_MAX and (state is None or is_expiry(state)):
-            self.pages.note_expiry_change(key)
+            self._keep_pages(key)
             batch.expire(key, at_ms)
         elif (collection := self.any_collection(key)) is not None:
             self._put_root(key, collection.root, at_ms)
@@ -162,6 +161,13 @@ class Db(StringOps, CollectionOps):
                 changes.raws.add(key)
             batch.put(key, record.value, record.type, at_ms)
         return True
+
+    def _keep_pages(self, key: bytes) -> None:
+        """Keeps the cached pages of `key` valid although the write transaction changes its expiry."""
+        changes = self._in_flight.last_write(key) if self.is_ahead else None
+        root = self.pages.cached(key) if changes is None else changes.roots.get(key)
+        if root is not None:
+            self.pages.expiry_changed[key] = root
 
     def memory_usage(self, key: bytes, samples: int) -> int:
         """The bytes that MEMORY USAGE with this SAMPLES count reports for `key`: the disk space of its records plus the
@@ -206,6 +212,7 @@ class Database:
         self.number = number
         self.keys = Keys(db, number)
         self.tunables = db.tunables
+        self.fetcher = db.fetcher
         self._db = db
         self._prefix = prefix_of(number)
 
@@ -263,6 +270,9 @@ class Database:
 
     def when_applied(self, call: Callable[[], None]) -> None:
         self._db.when_applied(call)
+
+    def wait_for_log(self) -> None:
+        self._db.wait_for_log()
 
     def flush_all(self) -> None:
         self._db.flush_all()

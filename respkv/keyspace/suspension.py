@@ -69,6 +69,11 @@ class Suspender:
         self._execution: greenlet | None = None
         self._idle: greenlet | None = None  # reused, because a new greenlet costs an mmap, a munmap and a page fault
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether an execution is running or suspended."""
+        return self._execution is not None
+
     def check(self) -> None:
         """Suspends the execution if its time slice is over. In a read that is out of time, raises `ReadTooSlow`."""
         if self._deadline == _NEVER:

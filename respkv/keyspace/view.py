@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from respkv import errors
+from respkv.keyspace.ahead import AheadView, with_expiry
+from respkv.keyspace.changes import Changes
 from respkv.keyspace.idle import IdleTimes
 from respkv.keyspace.slots import SlotRecord, decode_slot_record, load_slot_record, slot_set
 from respkv.keyspace.strings import LargeStringCache
@@ -28,7 +30,7 @@ from respkv.reply import RespError
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch, Patch, is_expiry
 from respkv.storage.delta import with_pieces
-from respkv.storage.engine import ExpiryIndex, Measure, Reader
+from respkv.storage.engine import ExpiryIndex, KeyReader, Measure, Reader
 from respkv.storage.overlay import WHOLE_BYTES_MAX, StoredString
 from respkv.storage.record import LargeRecord, Record
 
@@ -47,16 +49,14 @@ def length_of(found: Record | Patch | Measure) -> int:
     return found.length if isinstance(found, Patch) else found.value_bytes
 
 
-def _with_expiry(found: bytes | Record | Measure, expire_ms: int) -> Record | Measure:
-    return Record(STRING, expire_ms, found) if isinstance(found, bytes) else found._replace(expire_ms=expire_ms)
-
-
 class ReadView:
     """Reads the applied state and, while a write transaction is open, the changes made in it. Single-threaded."""
 
     def __init__(self, engine: Reader, now: Callable[[], float], slot_record: SlotRecord | None = None) -> None:
-        self.engine = engine
+        self._engine = engine
+        self._now = now
         self.tunables = engine.tunables
+        self.fetcher = engine.fetcher
         self.now_ms = engine.clock_ms
         self.ahead_ms = 0
         """How far `now_ms` is ahead of Unix time, to convert times in commands and replies."""
@@ -64,16 +64,41 @@ class ReadView:
         self.usage: Usage | None = None  # set while the eviction policy needs it
         self.suspender = Suspender(now, fetcher=engine.fetcher)
         self._strings = LargeStringCache(engine)
-        self._find_applied = engine.find
+        self.is_ahead = False
+        """Whether the open write transaction runs ahead. That ends when it is first suspended."""
+        self._in_flight = AheadView(engine)
+        self._stored: KeyReader = engine  # the keys without the changes of the open write transaction
         self._cached = engine.cache.get_cached
         self.batch: Batch | None = None
         """The changes of the open write transaction; None if there is none."""
+        self._changes: Changes | None = None
         self._source: Reader | Batch = engine
         self.slot_record = SlotRecord()
         """The shard's migration state as of the last applied entry."""
         self.hidden = slot_set(frozenset())
         """The slots whose keys are not listed, counted, expired or evicted (`respkv.keyspace.slots`)."""
         self.use_slot_record(load_slot_record(engine) if slot_record is None else slot_record)
+
+    @property
+    def engine(self) -> Reader:
+        """The storage engine. It holds only applied data, so a write transaction first waits for the log."""
+        if self._changes is not None:
+            self.wait_for_log()
+        return self._engine
+
+    def wait_for_log(self) -> None:
+        """Makes the open write transaction opaque and, if it runs ahead, suspends it until the log is applied."""
+        if (changes := self._changes) is not None:
+            changes.is_opaque = True
+            if self.is_ahead:
+                began_at = self._now()
+                self.suspender.wait()
+                changes.log_wait_s = self._now() - began_at
+
+    @property
+    def seen_index(self) -> int:
+        """The log index of the last entry whose writes are visible, whether or not it is applied."""
+        return self._engine.applied + len(self._in_flight.entries)
 
     @property
     def deadlines(self) -> ExpiryIndex:
@@ -88,11 +113,11 @@ class ReadView:
         state = None if batch is None else batch.changes.get(key)
         found: Found | None
         if state is None or is_expiry(state):
-            if batch is not None and batch.cleared and batch.is_cleared(self.engine.bucket_of(key)):
+            if batch is not None and batch.cleared and batch.is_cleared(self._engine.bucket_of(key)):
                 return None
-            found = self._find_applied(key, self._before_measuring)
+            found = self._stored.find(key, self._before_measuring)
             if state is not None and found is not None:
-                found = _with_expiry(found, self.expire_at_ms(key))
+                found = with_expiry(found, self.expire_at_ms(key))
             if found is None or isinstance(found, bytes):
                 return found
         elif isinstance(state, bytes):
@@ -102,7 +127,7 @@ class ReadView:
         return None if not found.type or 0 < found.expire_ms <= self.now_ms else found
 
     def _before_measuring(self, key: bytes) -> None:
-        if self.engine.stored_bytes(key) >= self.tunables.slow_load_bytes:
+        if self._engine.stored_bytes(key) >= self.tunables.slow_load_bytes:
             self.suspender.before_slow_step()
 
     def lookup(self, key: bytes) -> Record | None:
@@ -117,11 +142,11 @@ class ReadView:
         batch = self.batch
         if batch is not None and (batch.cleared or key in batch.changes):
             return batch.is_live(key, self.now_ms)
-        return type(self._cached(key)) is bytes or self.engine.is_live(key, self.now_ms)
+        return type(self._cached(key)) is bytes or self._stored.is_live(key, self.now_ms)
 
     def has_record(self, key: bytes) -> bool:
         """Whether `key` has a record, expired or not."""
-        return key in self.engine if self.batch is None else self.batch.has(key)
+        return key in self._engine if self.batch is None else self.batch.has(key)
 
     def type_of(self, key: bytes) -> int:
         """The type code of a live key, such as `STRING` (`respkv.keyspace.values`); 0 if it is absent."""
@@ -131,7 +156,7 @@ class ReadView:
             return 0
         state = None if self.batch is None else self.batch.changes.get(key)
         if state is None or is_expiry(state):
-            return self.engine.type_of(key) & ~TREE_FLAG
+            return self._stored.type_of(key) & ~TREE_FLAG
         return state.type & ~TREE_FLAG if isinstance(state, Record) else STRING
 
     def fingerprint(self, key: bytes) -> bytes:
@@ -141,7 +166,9 @@ class ReadView:
         """
         if not self.exists(key):
             return b""
-        engine, state = self.engine, None if self.batch is None else self.batch.changes.get(key)
+        if self.is_ahead and self._in_flight.has_change(key):
+            return self._source.fingerprint(key)
+        engine, state = self._engine, None if self.batch is None else self.batch.changes.get(key)
         if engine.has_deltas(key) if state is None else isinstance(state, Patch) or is_expiry(state):
             size_bytes = engine.stored_bytes(key)
             if size_bytes > WHOLE_BYTES_MAX or (
@@ -153,14 +180,18 @@ class ReadView:
     def expire_at_ms(self, key: bytes) -> int:
         """When `key` expires, in milliseconds on the clock of `now_ms`; `NO_EXPIRY` if it has no expiry or is
         absent."""
-        at_ms = (self.engine.expiry(key) or 0) if self.batch is None else self.batch.expire_of(key)
+        at_ms = (self._engine.expiry(key) or 0) if self.batch is None else self.batch.expire_of(key)
         return at_ms if at_ms > self.now_ms else NO_EXPIRY
+
+    def has_expired(self, key: bytes) -> bool:
+        """Whether `key` has a record that has expired, not counting the changes of the open write transaction."""
+        return 0 < (self._stored.expiry(key) or 0) <= self.now_ms
 
     def check_expiry_applied(self, key: bytes) -> None:
         """Raises `ReadNeedsLog` if a read would find `key` expired, but its expiry is later than the timestamp of the
         last applied entry. Such a read must go through the log, or the key could reappear under a leader whose clock is
         behind."""
-        if self.batch is None and self.engine.clock_ms < (self.engine.expiry(key) or 0) <= self.now_ms:
+        if self.batch is None and self._engine.clock_ms < (self._engine.expiry(key) or 0) <= self.now_ms:
             raise ReadNeedsLog
 
     def idle_ms(self, key: bytes) -> int:
@@ -197,8 +228,9 @@ class ReadView:
         if isinstance(found, Record):
             return found
         whole = self._load(key, found)
-        if (self.batch is None or key not in self.batch.changes) and self._cached(key) is None:
-            self.engine.cache.add(key, (whole.expire_ms, whole.value) if whole.expire_ms else whole.value)
+        is_applied = self.batch is None or not (key in self.batch.changes or self._in_flight.has_change(key))
+        if is_applied and self._cached(key) is None:
+            self._engine.cache.add(key, (whole.expire_ms, whole.value) if whole.expire_ms else whole.value)
         return whole
 
     def _load(self, key: bytes, found: Patch | Measure) -> Record:
@@ -216,7 +248,7 @@ class ReadView:
         one, meter = self._string_or_none, Meter(self.tunables)
         if self.batch is not None:
             return meter.collect(map(one, keys))
-        found = zip(keys, map(self.engine.cache.get_cached, keys), strict=True)
+        found = zip(keys, map(self._cached, keys), strict=True)
         return [value if isinstance(value, bytes) else meter.add(one(key)) for key, value in found]
 
     def _string_or_none(self, key: bytes) -> bytes | None:

@@ -106,11 +106,11 @@ def test_replicas_end_in_the_same_state_as_redis(redis: Target, tmp_path: Path, 
 
 
 def _keep_pages(self: PageCache) -> None:
-    self._open, self.changed, self._expiry_changed = {}, {}, {}
+    self._open, self.changed, self.expiry_changed = {}, {}, {}
 
 
 def _show_open_pages(self: PageCache, key: bytes, version: int) -> Any:
-    return self._open[key] if key in self._open else _at_version(self, key, version)
+    return self._open[key][key] if key in self._open else _at_version(self, key, version)
 
 
 _at_version = PageCache.at_version

@@ -133,6 +133,7 @@ class Parameters:
     appendfsync: str = "always"  # with any other policy, a power failure may lose acknowledged writes
     power_fails: bool = True  # otherwise a power failure only kills the process
     inline_sync: bool = False  # nodes sync inline if the disk is fast, and delay writes to batch them
+    sends_any_size: bool = False  # a batch need not be as large as those in flight, so more executions run ahead
     latency_s: tuple[float, float] = (0.0005, 0.003)
     drop: float = 0.0
     duplicate: float = 0.0
@@ -301,6 +302,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         steps=rng.choice((10, 20, 30)),
         step_s=rng.choice((0.2, 0.5, 1.0)),
         faults=faults,
+        sends_any_size=seed % 7 != 6,
     )  # fmt: skip
     if rng.random() < 0.05:
         parameters = replace(parameters, leader_stays=True)

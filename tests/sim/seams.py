@@ -28,6 +28,7 @@ from respkv.reply import LargeBulk, RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline import reads as reads_module
+from respkv.shard.pipeline.batch_runner import BatchRunner
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches
@@ -103,13 +104,15 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
             world.invariants.check_timestamp(self, now_ms)
             return now_ms
 
-        def apply(self, index: int, term: int, now_ms: int, columns: Any, result: Any = None) -> None:
-            super().apply(index, term, now_ms, columns, result)
+        def apply(self, index: int, term: int, now_ms: int, columns: Any, *args: Any, **options: Any) -> None:
+            if self.suspender.is_busy:
+                world.event_log.counts["applied beside an execution"] += 1
+            super().apply(index, term, now_ms, columns, *args, **options)
             if world.parameters.migrates:  # an entry that holds only an intent bypasses `_applied`
                 world.slot_ownership.applied(self, columns)
 
-        def _applied(self, term: int, columns: Any, result: Any) -> None:
-            super()._applied(term, columns, result)
+        def _applied(self, term: int, columns: Any, *args: Any) -> None:
+            super()._applied(term, columns, *args)
             if world.parameters.migrates:
                 world.slot_ownership.applied(self, columns)
 
@@ -121,9 +124,22 @@ def _checking_unlogged(world: World, skip_entry: Any) -> Any:
         seen = dict(world.invariants.applied_max)
         if is_unlogged := skip_entry(self, *args):
             world.invariants.read_served(self._group.shard, self._group.applied, seen)
+            world.event_log.counts["joined an entry in flight"] += bool(self._inflight.proposals)
         return is_unlogged
 
     return checked
+
+
+def _counting_executions(world: World, run: Any) -> Any:
+    def counted(self: BatchRunner, machine: Any, now_ms: int, batches: Any, in_flight: Any) -> Any:
+        world.event_log.counts["ran ahead" if in_flight else "ran on the applied log"] += 1
+        return run(self, machine, now_ms, batches, in_flight)
+
+    return counted
+
+
+def _ignoring_sizes(has_capacity: Any) -> Any:
+    return lambda self, term, in_flight, _batched_bytes: has_capacity(self, term, in_flight, 1 << 60)
 
 
 def _is_misplaced(world: World, machine: Any) -> bool:
@@ -163,7 +179,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     check_script, call_command = Script.check, Script.call
 
     def masking(self: WriteTxn, keys: Sequence[bytes]) -> Any:
-        if any(key in self.engine or key in self.written.changes for key in keys):
+        if any(key in self._engine or key in self.written.changes for key in keys):
             world.event_log.counts["hidden key masked"] += 1
         return mask(self, keys)
 
@@ -180,6 +196,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (replica_module, "Machine", _machine_class(world)),
         *_stale_read_seams(world),
         (Proposer, "_skip_entry", _checking_unlogged(world, Proposer._skip_entry)),
+        (BatchRunner, "run", _counting_executions(world, BatchRunner.run)),
         *_failed_batch_seams(world),
         *_corruption_seams(world),
         (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),
@@ -197,6 +214,8 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         seams += rocksdb_engine.seams(SimOs(world.rng))
     if world.parameters.has_cold_reads:
         seams += _read_order_seams(world)
+    if world.parameters.sends_any_size:
+        seams.append((InFlightBatches, "has_capacity", _ignoring_sizes(InFlightBatches.has_capacity)))
     if not world.parameters.is_scenario:
         seams += [(Script, "check", lambda self: None), (Script, "call", call)]
     return seams

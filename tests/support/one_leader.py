@@ -71,6 +71,7 @@ class Leader:
         """Logs and applies the result of the last execution, and returns its replies."""
         columns, now_ms = result.changes.batch.columns(), self.machine.next_timestamp_ms()
         self.entries.append(encode_entry(now_ms, [], [written(columns)]))
+        self.machine.wait_queues.keep(result.served)
         self.machine.apply(self.machine.applied + 1, 1, now_ms, columns, result)
         return result.replies
 

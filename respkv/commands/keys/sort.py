@@ -201,7 +201,8 @@ def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) ->
     found: list[bytes | None] = []
     for piece in in_chunks(elements, db.pages.check):
         keys = [b"%b%b%b" % (before, element, after) for element in piece]
-        read_together(db.engine, (db.stored(key) for key in keys if not key.startswith(RESERVED)))
+        if db.fetcher.is_cold:
+            read_together(db.engine, (db.stored(key) for key in keys if not key.startswith(RESERVED)))
         found += meter.collect(_value(db, key, field) for key in keys)
     return found
 

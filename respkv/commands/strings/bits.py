@@ -162,7 +162,7 @@ def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     count, part, at = 0, b"", first
     while at < stop:
         # Small reads stay in the CPU cache and cause no page faults, but large ones need fewer fetches.
-        size = _READ_BYTES if db.engine.fetcher.is_cold else _CHUNK_BYTES - at % _CHUNK_BYTES
+        size = _READ_BYTES if db.fetcher.is_cold else _CHUNK_BYTES - at % _CHUNK_BYTES
         part = db.string_part(key, at, min(at + size, stop))
         count += popcount(part, db.suspender.check)
         if in_bits and at == first:

@@ -217,6 +217,7 @@ class _ShardHooks:
         sequences = self._service.sequences
         if (sequence := sequences.begin(db)) is None:
             return
+        db.wait_for_log()  # this sequence would replace that of an entry in flight
         sequences.send(self._shard, db, sequence)
         if self._coordinator is not None:
             self._coordinator.submit_to_participants(step_args(SendEffects(sequence)))

@@ -67,7 +67,7 @@ class Applier:
             machine.apply_noop(index, term)
         elif proposal is not None and proposal.columns is not None:
             try:
-                machine.apply(index, term, proposal.now_ms, proposal.columns, proposal.result)
+                machine.apply(index, term, proposal.now_ms, proposal.columns, proposal.result, is_own=True)
             except Exception:
                 self._inflight.proposed(index, proposal)  # the node may survive this, and must then answer its clients
                 raise

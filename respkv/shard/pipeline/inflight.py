@@ -16,6 +16,7 @@ learns its outcome from the leader's response, from the local log, or by an outc
 | held              | it gets its turn                                  | queued                               |
 |                   | deadline, or dropped                              | not applied                          |
 | queued            | executed and proposed                             | proposed                             |
+|                   | executed ahead, and it changed nothing            | proposed, with the last entry        |
 |                   | it turns out to be costly                         | held                                 |
 |                   | sent by a node that follows its log               | RESPONSE_OR_LOG                      |
 |                   | sent with the leader's position                   | RESPONSE_OR_QUERY                    |
@@ -60,6 +61,7 @@ from typing import Any, Final, NamedTuple
 
 from respkv import errors
 from respkv.cluster.topology import Shard
+from respkv.keyspace.changes import Changes
 from respkv.reply import RespError
 from respkv.shard.pipeline import splitting
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
@@ -197,6 +199,7 @@ class Proposal:
     columns: Columns | None  # the entry's encoded writes; None if they are large and were proposed in chunks
     result: Result | None  # of executing the commands; None if the entry holds only plain SETs
     is_overdue: bool = False  # its batches time out together
+    changes: Changes | None = None  # those of `result`, or the decoded SETs, once an execution has run ahead of it
 
     @property
     def may_retry(self) -> bool:

@@ -1,8 +1,8 @@
 """Lets the leader answer batches that change nothing, such as a pop from an empty list, without a log entry.
 
-Such an *unlogged* batch is a read, and follows the rules for reads: its execution has seen the whole log applied, and
-it is answered only under the lease, or after a majority has confirmed the leader. `Machine.needs_entry` says which
-executions need an entry although they write no record.
+Such an *unlogged* batch is a read, and follows the rules for reads: its execution has seen the whole log, under the
+lease or before a majority confirmed the leader, and it is answered once that log has committed. `Machine.needs_entry`
+says which executions need an entry although they write no record.
 
 A node that loses the response to a forwarded batch looks for the batch in the log, and sends it again if it is not
 there. That is harmless as long as no entry follows the batch. Otherwise it could be executed after a later write of its

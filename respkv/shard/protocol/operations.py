@@ -34,6 +34,10 @@ TRANSACTIONS: Final = (EXEC_OP, CROSS_OP, STAMPED_OP)
 """The operations whose argument is an encoded MULTI/EXEC transaction: its watched keys and its commands."""
 LOGGED_OPS: Final = frozenset((STAGE_OP, SLOTS_OP, SYSTEM_OP, OUTCOME_OP))
 """These always get a log entry: they change the leader's memory, or their protocols rely on their place in the log."""
+AHEAD_OPS: Final = frozenset(
+    (BY_OP, AS_OP, EXEC_OP, WATCH_OP, BLOCK_OP, WITHDRAW_OP, PEEK_OP, REFUSED_OP, EXPIRE_OP, EVICT_OP, SWEEP_OP)
+)
+"""These may run ahead of the entries in flight. All others wait for the log (`respkv.keyspace.ahead`)."""
 VERSION_DIGITS_MAX: Final = 18
 _INSPECTING: Final = frozenset(("exists", "expiretime", "object", "pexpiretime", "pttl", "ttl", "type"))
 

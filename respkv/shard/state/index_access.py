@@ -173,6 +173,7 @@ class IndexAccess:
 
     def _indexer(self, db: Db, definition: Definition) -> Indexer:
         """Returns the replica's indexer, or a temporary one if the execution has created the index or flushed it."""
+        db.wait_for_log()  # an index learns of a write when that is applied
         is_flushed = db.batch is not None and db.batch.is_cleared(0)
         if is_flushed or definition not in self._indexes.indexers:
             return new_indexer(definition, db, is_empty=is_flushed)

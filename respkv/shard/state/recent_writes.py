@@ -102,4 +102,4 @@ def _may_have_expired(db: Db, keys: list[bytes], since_ms: int) -> bool:
 
 def may_have_expired_fields(db: Db, key: bytes) -> bool:
     """Whether `key` may hold hash fields that have expired, and that no entry has removed yet."""
-    return 0 < (db.engine.expiry(timer_key(key)) or 0) <= db.now_ms
+    return db.has_expired(timer_key(key))

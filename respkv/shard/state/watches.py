@@ -52,7 +52,6 @@ class Watches:
         # A plain dict would find its first key more slowly with every key that is removed from the front.
         self.watch_versions: dict[bytes, tuple[int, float]] = OrderedDict()
         self._added_bytes = 0  # of the keys that were watched since `_limit_bytes` last ran
-        self._last_issued = _VERSION_MIN
 
     def clear(self) -> None:
         """Empties the table, which only a leader needs."""
@@ -67,10 +66,11 @@ class Watches:
         """Executes WATCH: returns the fingerprint (content checksum) and the version of each key, in one flat list."""
         found: list[Any] = []
         now, watch_versions = self._now(), self.watch_versions
-        self._last_issued = version = _version(db, db.engine.applied)
+        version = _version(db, db.seen_index)
         for key in keys:
             if db.has_written(key):
-                db.pending_watches.setdefault(key, []).append((found, len(found) + 1))
+                db.changes.pending_watches.setdefault(key, []).append((found, len(found) + 1))
+                db.changes.watched_version = version + 1
             else:
                 watch_versions[key] = watch_versions.pop(key, (version,))[0], now
             self._added_bytes += len(key)
@@ -84,7 +84,7 @@ class Watches:
         """Advances the version of each WATCH that has seen the execution's last write of its key past that write."""
         for places in changes.pending_watches.values():
             for reply, position in places:
-                reply[position] += 1
+                reply[position] = changes.watched_version
 
     def _limit_bytes(self) -> None:
         self._added_bytes, excess_bytes = 0, sum(map(len, self.watch_versions)) - KEYS_BYTES_MAX
@@ -114,16 +114,16 @@ class Watches:
             del watch_versions[key]
         if changes is not None and changes.pending_watches:
             # Any WATCH that did not see this entry has a lower version.
-            watch_versions.update(dict.fromkeys(changes.pending_watches, (self._last_issued + 1, self._now())))
+            watch_versions.update(dict.fromkeys(changes.pending_watches, (changes.watched_version, self._now())))
         self._drop_old(self._now())
 
     def are_current(self, db: Db, watched: Iterable[Watched]) -> bool:
         """Whether it is certain that no applied entry has written any of the keys since its WATCH."""
-        epoch_start = _version(db, 0)
+        epoch_start, seen_index = _version(db, 0), db.seen_index
         keys_by_index: dict[int, list[bytes]] = {}
         for each in watched:
             index = each.version - epoch_start  # negative for an earlier slot epoch
-            if index > db.engine.applied:
+            if index > seen_index:
                 return False
             known = self.watch_versions.get(each.key)
             if known is None or each.version < known[0]:

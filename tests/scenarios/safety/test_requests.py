@@ -10,8 +10,8 @@ from tests.sim.network import raft
 from tests.sim.storage import trim_logs
 
 
-@finds("runs_ahead", "replies_before_commit")
-def test_commands_wait_for_the_entry_in_flight():
+@finds("replies_before_commit")
+def test_replies_wait_for_the_commit():
     with Sim() as sim:
         acks, clients = sim.hold(ACK, targets="a"), [sim.connect("a"), sim.connect("a")]
         for client in clients:

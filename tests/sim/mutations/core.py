@@ -298,8 +298,8 @@ def expiry_by_one_clock(replace: Replace) -> None:
 def own_clock(replace: Replace) -> None:
 
     @wrap(replace, Machine, "apply")
-    def apply(original: Any, self: Machine, index: int, term: int, now_ms: int, *rest: Any) -> None:
-        original(self, index, term, self.time._unix_ms(), *rest)
+    def apply(original: Any, self: Machine, index: int, term: int, now_ms: int, *rest: Any, **more: Any) -> None:
+        original(self, index, term, self.time._unix_ms(), *rest, **more)
 
 
 @mutation("an entry from a clock that was ahead stops its shard's time")
@@ -375,11 +375,6 @@ def checksum_not_verified(replace: Replace) -> None:
 
 
 # --- execution on the leader and replication of its writes ---
-
-
-@mutation("commands are executed while an entry is in flight")
-def runs_ahead(replace: Replace) -> None:
-    replace(LeaderRole, "_may_run", property(lambda self: self._group.readable))
 
 
 @mutation("a leader executes commands before an entry of its term is applied")

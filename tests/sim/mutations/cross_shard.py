@@ -279,13 +279,15 @@ def follow_up_without_run(replace: Replace) -> None:
 # --- aborted rounds ---
 
 
-def _keep_after_abort(replace: Replace, owner: Callable[[Machine], Any], method: str, instead: str = "") -> None:
-    """Disables one method, or substitutes another of its owner, while a participant settles."""
+def _keep_after_abort(
+    replace: Replace, owner: Callable[[Machine], Any], method: str, instead: Callable[[Any], None] = lambda _owner: None
+) -> None:
+    """Replaces one method while a participant settles."""
 
     @wrap(replace, Participant, "_settle")
     def settle(original: Any, self: Participant, part: Any) -> None:
         place = owner(self._machine)
-        setattr(place, method, getattr(place, instead) if instead else lambda: None)
+        setattr(place, method, lambda: instead(place))
         original(self, part)
         delattr(place, method)
 
@@ -297,7 +299,7 @@ def abort_keeps_pages(replace: Replace) -> None:
 
 @mutation("a waiter that an aborted round has served is not queued again")
 def abort_keeps_waiters_served(replace: Replace) -> None:
-    _keep_after_abort(replace, lambda machine: machine.wait_queues, "roll_back", instead="applied")
+    _keep_after_abort(replace, lambda machine: machine.wait_queues, "roll_back", instead=lambda queues: queues.keep([]))
 
 
 @mutation("the libraries of an aborted round stay loaded")
