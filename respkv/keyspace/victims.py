@@ -11,11 +11,16 @@
 from __future__ import annotations
 
 import random
+from itertools import repeat
 from typing import Final
 
 from respkv.keyspace.db import Db
+from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.system import DATABASES_MAX, PAGES_BUCKET, TIMERS_BUCKET, buckets_of, timed_key
 from respkv.keyspace.usage import Frequency, Recency
+from respkv.keyspace.values import ColdRead
+from respkv.storage.errors import Damaged
+from respkv.storage.record import DELETING_TYPES, Columns
 
 EMPTY_BYTES: Final = 1000
 """The usage that is counted for an empty keyspace, so that a smaller `maxmemory` is always exceeded."""
@@ -27,6 +32,7 @@ PAGE_BYTES: Final = 200
 """The memory that the key index needs for one page of a large collection. Each page is stored under an internal key of
 its own."""
 _TIMERS_SAMPLED_MAX: Final = 10_000
+_GROWTH_SAMPLED: Final = 64
 
 
 def keys_bytes(db: Db, rng: random.Random) -> int:
@@ -47,6 +53,27 @@ def keys_bytes(db: Db, rng: random.Random) -> int:
     names = count * sum(lengths) // max(1, len(lengths))
     pages = db.engine.bucket_size(PAGES_BUCKET)
     return count * KEY_BYTES + db.engine.expiring_count * EXPIRY_BYTES + names + pages * PAGE_BYTES
+
+
+def growth(db: Db, columns: Columns) -> tuple[int, int]:
+    """Estimates from a sample how much an entry in flight adds to `keys_bytes` and to the live records.
+
+    Nothing is subtracted for what it deletes. If the sample is cold or corrupt, the entry counts once it is applied.
+    """
+    engine, stride = db.engine, 1 + len(columns.keys) // _GROWTH_SAMPLED
+    keys, sizes = columns.keys[::stride], columns.sizes[::stride]
+    try:
+        stored = without_waiting(engine.fetcher, list, map(engine.stored_bytes, keys))
+    except (ColdRead, Damaged):
+        return 0, 0
+    memory_bytes = data_bytes = 0
+    for key, size, stored_bytes, field in zip(keys, sizes, stored, columns.fields[::stride] or repeat(0), strict=False):
+        if field in DELETING_TYPES:
+            continue
+        if not stored_bytes and engine.has_keys_in_memory:
+            memory_bytes += KEY_BYTES + len(key)
+        data_bytes += size if field < 0 else max(0, size - stored_bytes)  # a delta replaces nothing
+    return memory_bytes * stride, data_bytes * sum(columns.sizes) // max(1, sum(sizes))
 
 
 def random_keys(db: Db, sample_size: int, rng: random.Random) -> list[bytes]:

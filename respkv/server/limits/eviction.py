@@ -3,7 +3,8 @@
 `maxmemory` covers the keys of all replicas on this node: each key, its location on disk and its expiry
 (`respkv.keyspace.victims.keys_bytes`), and their search indexes. Values are on disk and do not count. The read cache,
 the Raft log and client buffers have their own limits. `max-data-bytes` covers the same replicas' live records, values
-included. Usage is polled ten times per second, so it can exceed a limit by the writes of one interval.
+included. On a leader, both also cover the entries in flight. Usage is polled ten times per second, so it can exceed a
+limit by the writes of one interval.
 
 In-memory collections (the cached elements of hashes, lists and similar types) get the part of `maxmemory` that keys do
 not use, up to `collection-memory`, shared between the shards.
@@ -31,7 +32,7 @@ from respkv.config import Config
 from respkv.keyspace.collections.dropped import DropTracker
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.usage import NEVER, Frequency, Recency
-from respkv.keyspace.victims import EMPTY_BYTES, KEY_BYTES, PAGE_BYTES, enough, keys_bytes, victims
+from respkv.keyspace.victims import EMPTY_BYTES, KEY_BYTES, PAGE_BYTES, enough, growth, keys_bytes, victims
 from respkv.net.schema import Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
@@ -115,6 +116,13 @@ class _Limit:
         # A measurement can jump, for example when a replica is loaded. The cap keeps that from emptying the shard.
         excess_bytes = over_bytes + min(self._growth_bytes, self.limit_bytes // _HEADROOM_DIVISOR)
         return _Share(held_bytes, excess_bytes * held_bytes // max(1, self.used_bytes - self._fixed_bytes) + 1)
+
+
+def _growth(replica: Replica) -> tuple[int, int]:
+    """Returns the memory and the data that the entries in flight add, except for a chunked one."""
+    proposals = replica.handle.inflight.proposals.values()
+    found = [growth(replica.machine.db, each.columns) for each in proposals if each.columns is not None]
+    return sum(memory for memory, _ in found), sum(data for _, data in found)
 
 
 def _is_migrating(replica: Replica) -> bool:
@@ -203,11 +211,12 @@ class Evictor(Service):
         """Measures usage, then evicts keys or refuses writes. Call ten times per second, and after a limit changes."""
         self._update_usage_tracking()
         memory, data, budget_bytes = self._memory, self._data, self._collection_bytes
+        added = [(each, *_growth(each)) for each in self._replicas] if memory.limit_bytes or data.limit_bytes else []
         if memory.limit_bytes:
-            memory.update({replica.shard.id: self._held_bytes(replica) for replica in self._replicas})
+            memory.update({each.shard.id: self._held_bytes(each) + size_bytes for each, size_bytes, _ in added})
             budget_bytes = min(budget_bytes, memory.limit_bytes - memory.used_bytes)
         if data.limit_bytes:
-            data.update({replica.shard.id: replica.engine.measure_data() for replica in self._replicas})
+            data.update({each.shard.id: each.engine.measure_data() + size_bytes for each, _, size_bytes in added})
         over = memory.is_exceeded or data.is_exceeded
         full = over and not self._start_evictions()
         divide_memory(budget_bytes, [replica.machine.db.pages for replica in self._replicas])
