@@ -50,7 +50,11 @@ _WRITABLE = "writable despite a degraded node"
 # The first seed, the number of seeds, and events that must occur in them; the first event also in the `CI_SEEDS`.
 # The seeds are fixed, so that the suite is repeatable. `make sim` explores new ones.
 FAMILIES = {
-    "basic": (60, 20, ("fault", "is killed", "loses power")),
+    "basic": (
+        60,
+        20,
+        ("ran ahead", "joined an entry in flight", "applied beside an execution", "is killed", "loses power"),
+    ),
     "members": (CHANGES_FROM, 12, ("fault after", "completed: shard", "completed: node", "loses its disk")),
     "cross-shard": (
         CROSS_SHARD_FROM + 47,

@@ -14,6 +14,7 @@ import pytest
 
 from respkv.storage.errors import Damaged
 from tests.sim.mutations import (  # noqa: F401 - they register bugs
+    ahead,
     backup,
     cluster,
     cold,

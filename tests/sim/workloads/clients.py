@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 LATENCY_S = (0.0001, 0.001)
 PACKET_GAPS_S = (0.002, 0.002, 0.04)
 PATIENCE_S = (0.01, 0.1, 0.5)
+BURST_THINK_TIMES = 1.5  # the time between two bursts
 WATCH_AND_GET = 2
 CORRUPT_VALUE = "ERR the value is corrupt on disk"
 TIMEOUT_MARGIN_S = 4.0  # added to the server's own timeout
@@ -222,7 +223,15 @@ class Client:
             if not self.waiting and self._is_half_closed:
                 self._leave()
             elif not self.waiting:
-                self._later(self._rng.expovariate(1 / self.world.parameters.think_s), self._begin_operation)
+                self._later(self._pause_s(), self._begin_operation)
+
+    def _pause_s(self) -> float:
+        """Under a seed, the clients send in bursts of about one round trip, so that executions run ahead."""
+        parameters = self.world.parameters
+        if parameters.is_scenario:
+            return self._rng.expovariate(1 / parameters.think_s)
+        period_s = BURST_THINK_TIMES * parameters.think_s
+        return -self.world.now % period_s + self._rng.random() * (parameters.latency_s[1] + parameters.sync_s[1])
 
     def _is_drop(self, reply: Any) -> bool:
         return self._is_half_closed and str(reply) == errors.dropped().text
