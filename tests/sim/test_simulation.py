@@ -59,7 +59,14 @@ FAMILIES = {
     "cross-shard": (
         CROSS_SHARD_FROM + 47,
         10,
-        ("prepare_committed", "fault after prepare", "fault after decision", "fault after settle", "abort_proposed"),
+        (
+            "prepare_committed",
+            "fault after prepare",
+            "fault after decision",
+            "fault after settle",
+            "abort_proposed",
+            "read_confirmed",
+        ),
     ),
     "migrations": (
         MIGRATIONS_FROM + 6,

@@ -11,6 +11,9 @@ another, so they cannot deadlock.
    each participant. That entry is the commit point, and clients are answered when it commits.
 4. Each participant settles: it commits an entry that applies or drops the intent, and removes it.
 
+A *read-only round*, in which no shard executes a write, ends after step 1: each participant confirms its leadership
+instead of preparing, and nothing is committed.
+
 A participant that hears no outcome asks shard 0 for the last round that committed with it.
 `docs/internals/cross-shard.md` lists the rules that make this safe.
 

@@ -36,6 +36,7 @@ from respkv.shard.cross_shard.messages import (
 from respkv.shard.cross_shard.pacer import RoundPacer
 from respkv.shard.cross_shard.round import DISCONNECTED, Branch, Deferred, Round, TransactionState
 from respkv.shard.cross_shard.stats import CrossShardStats
+from respkv.shard.cross_shard.steps import END_READ_SINCE_PROTOCOL
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.protocol.migration import SLOTS_OP
@@ -53,14 +54,19 @@ class TransactionCoordinator:
     """The coordinator's state on one node, which is idle unless that node leads shard 0.
 
     `handles` has this node's interface to each shard, by shard number. `send` sends a message to a node. `is_reachable`
-    returns whether a node is this one or is connected to it.
+    returns whether a node is this one or is connected to it, and `protocol_of` its protocol revision.
 
     Attributes:
         states: the transactions of the current execution, by position. Earlier ones remain until they are replaced.
     """
 
     def __init__(
-        self, handles: Sequence[ShardHandle], send: Send, is_reachable: Callable[[str], bool], stats: CrossShardStats
+        self,
+        handles: Sequence[ShardHandle],
+        send: Send,
+        is_reachable: Callable[[str], bool],
+        protocol_of: Callable[[str], int],
+        stats: CrossShardStats,
     ) -> None:
         self._handles = handles
         self._home = handles[COORDINATOR_SHARD]
@@ -68,6 +74,7 @@ class TransactionCoordinator:
         self.pacer = RoundPacer(self._home, self.exclusive)
         self._send = send
         self._is_reachable = is_reachable
+        self._protocol_of = protocol_of
         self._stats = stats
         self._round: Round | None = None  # of the current execution
         self._slot_epochs: dict[int, int] = {}  # by shard, as of the start of the round's first transaction
@@ -155,10 +162,26 @@ class TransactionCoordinator:
         if self._round is not None:
             self._round.wait()
 
-    def prepare(self) -> None:
-        """Like `wait`, but returns only when all participants have prepared. No command may be submitted after it."""
-        if self._round is not None:
-            self._round.prepare()
+    def prepare(self, db: Db) -> None:
+        """Like `wait`, but returns only when all participants have prepared. No command may be submitted after it.
+
+        A read-only round ends here instead, and needs no decision.
+        """
+        if (current := self._round) is None:
+            return
+        if not self._may_end_as_read(current, db):
+            current.prepare()
+            return
+        current.end_read()
+        self._round = None
+        self._stats.rounds += 1
+
+    def _may_end_as_read(self, current: Round, db: Db) -> bool:
+        """The whole execution must be read-only. Otherwise a shard that has left the round could accept a write, whose
+        client then still reads the state from before the execution."""
+        if not current.is_read_only or db.written or db.calls_when_applied:
+            return False
+        return all(self._protocol_of(each.node) >= END_READ_SINCE_PROTOCOL for each in current.branches.values())
 
     def decide(self, db: Db) -> None:
         """Adds the decision to commit the prepared round, if any, to the execution's writes.

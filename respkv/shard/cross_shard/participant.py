@@ -45,7 +45,7 @@ from respkv.shard.cross_shard.messages import (
     decode_commands,
 )
 from respkv.shard.cross_shard.stats import CrossShardStats
-from respkv.shard.cross_shard.steps import metered, names_many_keys, note_use
+from respkv.shard.cross_shard.steps import END_READ, metered, names_many_keys, note_use
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.protocol.cross_shard import OUTCOME_OP, PARTICIPATE_OP, Intent, encode_intent, shard_unavailable
@@ -70,7 +70,7 @@ class Phase(Enum):
 
     QUEUED = auto()
     EXECUTING = auto()
-    PREPARING = auto()  # the entry with the intent is in flight
+    PREPARING = auto()  # the entry with the intent is in flight, or that of a read-only round, if it needs one
     PREPARED = auto()
     SETTLING = auto()  # the entry that resolves the intent is in flight
 
@@ -91,6 +91,7 @@ class _Part:
         executed: the number of commands executed so far.
         unchecked: the number of command arguments processed since the last chance to yield to the event loop.
         is_large: the round's commands or writes are so large that processing them may block the event loop.
+        is_read_only: the coordinator has ended the round as a read, so it stores no intent.
         last_replies: the encoded replies to the last request, which are held back until the shard is prepared.
         result: the execution's writes, events and statistics; None if an earlier leader executed the round.
         is_committed: the outcome, or None while it is unknown.
@@ -108,6 +109,7 @@ class _Part:
     executed: int = 0
     unchecked: int = 0
     is_large: bool = False
+    is_read_only: bool = False
     last_replies: bytes = b""
     result: Result | None = None
     is_committed: bool | None = None
@@ -222,7 +224,9 @@ class Participant:
         return self._next is not None and (role.proposer.proposed > self._proposed_before or not role.has_ready_writes)
 
     def _continue(self, part: _Part) -> None:
-        if part.phase is Phase.PREPARING:
+        if part.phase is Phase.PREPARING and part.is_read_only:
+            self._leave_read(part)
+        elif part.phase is Phase.PREPARING:
             part.phase = Phase.PREPARED
             self._send(part.coordinator, Executed(self._shard, part.round, part.last_replies))
             part.last_replies = b""
@@ -265,6 +269,9 @@ class Participant:
         machine = self._machine
         try:
             part.result = result = machine.run(now_ms, [Ops([[PARTICIPATE_OP]])])
+            if part.is_read_only:
+                self._end_read(part, now_ms, result)
+                return
             if result.changes.value_bytes >= SLOW_BYTES:
                 self._before_large_step(part)
             intent = Intent(
@@ -287,6 +294,24 @@ class Participant:
             part.phase = Phase.PREPARING
             log.debug("prepare_proposed", shard=self._shard)
 
+    def _end_read(self, part: _Part, now_ms: int, result: Result) -> None:
+        """Makes sure that this node still leads, and that whatever the round has seen expire stays expired."""
+        machine = self._machine
+        if machine.needs_entry(result):
+            proposer, columns = self._role.proposer, result.changes.batch.columns()
+            proposer.propose_records(now_ms, proposer.served_origins(result), columns, result)
+            part.phase = Phase.PREPARING
+        else:
+            self._role.execution.confirm_leadership()
+            machine.count_accesses(result)
+            machine.wait_queues.keep(result.served)
+            self._leave_read(part)
+
+    def _leave_read(self, part: _Part) -> None:
+        self._end(part)
+        self._send(part.coordinator, Executed(self._shard, part.round, part.last_replies))
+        log.debug("read_confirmed", shard=self._shard)
+
     def serve(self, local: LocalShard) -> None:
         """Executes the requests of the current round up to its last one, and suspends the execution between them.
 
@@ -307,7 +332,7 @@ class Participant:
                 self._next_request(part)
                 self._before_large_step(part)
             if request.is_last:
-                part.last_replies = codec.encode(replies)
+                part.is_read_only, part.last_replies = request.commands[-1:] == [END_READ], codec.encode(replies)
                 return
             self._send(part.coordinator, Executed(self._shard, part.round, codec.encode(replies)))
 

@@ -31,7 +31,7 @@ from respkv.shard.cross_shard.messages import (
     Send,
     decode_replies,
 )
-from respkv.shard.cross_shard.steps import names_many_keys
+from respkv.shard.cross_shard.steps import END_READ, names_many_keys, only_reads
 from respkv.shard.protocol.cross_shard import shard_unavailable
 from respkv.shard.state.cross_shard_hooks import EarlierCommandFailed
 from respkv.tunables import Tunables
@@ -107,6 +107,7 @@ class Round:
         id: random, so that it is unique across coordinators, restarts and restored backups.
         branches: each participant's part of the round, by shard.
         is_aborted: the participants have been told that the round will not commit.
+        is_read_only: no command that was submitted so far writes.
     """
 
     def __init__(
@@ -126,6 +127,7 @@ class Round:
         self._tunables = tunables
         self._failure: tuple[int, RespError] | None = None
         self.is_aborted = False
+        self.is_read_only = True
         self._bytes = 0
         self._has_many_keys = False
         self._ticks = 0  # since the first request
@@ -136,6 +138,7 @@ class Round:
     def submit(self, branch: Branch, args: list[bytes], position: int) -> Deferred:
         """Buffers in `branch` a command of the transaction at `position`. Returns a function that gets its reply."""
         index = len(branch.positions)
+        self.is_read_only = self.is_read_only and only_reads(args)
         branch.buffered.append(args)
         branch.positions.append(position)
         return lambda: branch.replies[index]
@@ -150,6 +153,17 @@ class Round:
     def prepare(self) -> None:
         """Like `wait`, but returns only when every participant has stored its writes durably."""
         self._exchange(list(self.branches.values()), is_last=True)
+
+    def end_read(self) -> None:
+        """Replaces `prepare` in a read-only round. Each participant confirms its leadership, and leaves the round.
+
+        None may do so before the round holds all shards, since only then are its reads current together.
+        """
+        if len(self.branches) > 1 and not all(branch.is_open for branch in self.branches.values()):
+            self.wait()
+        for branch in self.branches.values():
+            self.submit(branch, END_READ, branch.positions[-1])
+        self.prepare()
 
     def _exchange(self, branches: list[Branch], *, is_last: bool) -> None:
         answered = [len(branch.replies) for branch in branches]

@@ -81,7 +81,9 @@ class CrossShard(Service):
         self.ownership = ownership
         self.stats = CrossShardStats()
         self.cuts = Cuts(messenger.node)
-        self.coordinator = TransactionCoordinator(handles, messenger.send, is_reachable, self.stats)
+        self.coordinator = TransactionCoordinator(
+            handles, messenger.send, is_reachable, messenger.protocol_of, self.stats
+        )
         self.participants: dict[int, Participant] = {}
         self._handles = handles
         # A leader change in any shard of a round would abort that round, and a retry would block the loop again.
@@ -201,7 +203,7 @@ class _ShardHooks:
         if self._coordinator is None or not self._unanswered:
             return
         unanswered, self._unanswered = self._unanswered, []
-        self._coordinator.prepare()
+        self._coordinator.prepare(local.db)
         for position, args, deferred in unanswered:
             try:
                 replies[position] = bounded(args, deferred(), local.db.tunables, admit, position)

@@ -14,7 +14,7 @@ class CrossShardStats:
     """The commands that used several shards, or were part of a transaction that did. A script counts as one."""
     # As the coordinator:
     rounds: int = 0
-    """The rounds that committed."""
+    """The rounds that committed, or ended as reads."""
     aborts: int = 0
     """The rounds that were aborted. Their transactions are retried, or fail with nothing applied."""
     # As a participant:

@@ -33,8 +33,9 @@ from respkv.scripting import Ended
 from respkv.search import catalog
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
 from respkv.shard.protocol.cross_shard import STEP_OP
-from respkv.shard.protocol.operations import keys_of
+from respkv.shard.protocol.operations import can_read, keys_of
 from respkv.shard.protocol.runs import command_of, sent_by
+from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
 from respkv.shard.state.cross_shard_hooks import LocalShard
 
 _MANY_KEYS_BYTES: Final = 32 << 10  # a smaller request is not examined by `names_many_keys`
@@ -122,6 +123,10 @@ class SendEffects(_Step):
     sequence: int
 
 
+class EndRead(_Step):
+    """Ends the last request of a read-only round, and does nothing itself. It needs protocol revision 3."""
+
+
 NodeStep = TakeSnapshot | SplitEffects | SendEffects
 """The steps that need more of the node than the shard's data."""
 Step = (
@@ -134,8 +139,10 @@ Step = (
     | CheckGroupRead
     | CheckJsonMset
     | StreamStart
+    | EndRead
     | NodeStep
 )
+_READING_STEPS: Final = (Types, CopyOut, IndirectKeys, CheckGroupRead, CheckJsonMset, StreamStart)
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final[Callable[[bytes], Step]] = msgspec.msgpack.Decoder(Step).decode
@@ -149,6 +156,20 @@ def step_args(step: Step, command: Sequence[bytes] = ()) -> list[bytes]:
 def step_of(args: list[bytes]) -> Step:
     """Decodes the step in the operation `args`. Raises msgspec.DecodeError."""
     return _decode(args[1])
+
+
+END_READ: Final = step_args(EndRead())
+END_READ_SINCE_PROTOCOL: Final = 3
+
+
+def only_reads(command: list[bytes]) -> bool:
+    """Whether a command or step leaves the data unchanged, except that it may remove what has expired."""
+    args = command_of(command)[1]
+    if args[0] == EXEC_OP:  # it may only check watched keys
+        return all(map(only_reads, transaction_of(args).commands))
+    if args[0] != STEP_OP:
+        return can_read(args)
+    return can_read(args[2:]) if len(args) > 2 else isinstance(step_of(args), _READING_STEPS)
 
 
 def names_many_keys(commands: list[list[bytes]], size: int) -> bool:
@@ -176,7 +197,10 @@ def metered(reply: Reply, meter: Meter) -> Reply:
 
 
 def note_use(db: Db, args: list[bytes]) -> None:
-    """Counts the command or step `args` as a use of its keys for LRU and LFU eviction, once it is applied."""
+    """Counts the command or step `args` as a use of its keys for LRU and LFU eviction.
+
+    For LFU that waits until it is applied, because an aborted round is executed again.
+    """
     if db.usage is None:
         return
     number, command = command_of(args)
@@ -185,7 +209,11 @@ def note_use(db: Db, args: list[bytes]) -> None:
         if isinstance(step, CopyOut):
             command = [b"TOUCH", *step.keys]
     if command:
-        db.when_applied(partial(db.usage.note_all, keys_of(sent_by(number, b"", command), accessed=True)))
+        keys = keys_of(sent_by(number, b"", command), accessed=True)
+        if db.usage.lfu:
+            db.when_applied(partial(db.usage.note_all, keys))
+        else:
+            db.usage.note_all(keys)
 
 
 def run_step(local: LocalShard, db: Db, args: list[bytes], run_on_node: Callable[[NodeStep], Reply]) -> Reply:
@@ -216,6 +244,8 @@ def run_step(local: LocalShard, db: Db, args: list[bytes], run_on_node: Callable
                 return None
             case StreamStart():
                 return format_id(read_from(db, step.key, step.entry_id))
+            case EndRead():
+                return None
             case _:
                 return run_on_node(step)
     except RespError as error:

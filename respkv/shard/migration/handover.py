@@ -54,7 +54,7 @@ def _execute(coordinator: TransactionCoordinator, handover: Handover, local: Loc
     acquire = released()
     assert isinstance(acquire, bytes)
     submit(move.target, [SLOTS_OP, acquire])
-    coordinator.prepare()
+    coordinator.prepare(local.db)
     coordinator.decide(local.db)
     log.debug("handover_proposed", shard=COORDINATOR_SHARD)
 

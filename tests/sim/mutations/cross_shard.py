@@ -276,6 +276,36 @@ def follow_up_without_run(replace: Replace) -> None:
         original(self, peer, changed(message, is_first=part is None), part)
 
 
+# --- read-only rounds ---
+
+
+@mutation("a participant ends a read-only round without confirming its leadership")
+def read_round_without_confirmation(replace: Replace) -> None:
+    @wrap(replace, Participant, "_end_read")
+    def end_read(original: Any, self: Participant, *args: Any) -> None:
+        self._role.execution.confirm_leadership = lambda: None
+        original(self, *args)
+        del self._role.execution.confirm_leadership
+
+
+@mutation("a participant leaves a read-only round before the others are held")
+def read_round_left_early(replace: Replace) -> None:
+    @wrap(replace, Round, "end_read")
+    def end_read(original: Any, self: Round) -> None:
+        self.wait = lambda: None
+        original(self)
+
+
+@mutation("a round counts as read-only although shard 0 writes")
+def read_round_beside_a_write(replace: Replace) -> None:
+    replace(TransactionCoordinator, "_may_end_as_read", lambda _self, current, _db: current.is_read_only)
+
+
+@mutation("a read-only round that has seen a key expire gets no entry")
+def read_round_forgets_expiry(replace: Replace) -> None:
+    replace(Machine, "needs_entry", lambda _self, result, *_: bool(result.changes.batch or result.changes.after))
+
+
 # --- aborted rounds ---
 
 
