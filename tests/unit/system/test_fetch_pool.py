@@ -197,9 +197,14 @@ def test_a_probe_returns_cached_data(tmp_path, size):
         assert platform.read_cached(file.fileno(), size + 1, 5) is None
 
 
+def mock_probes(monkeypatch, side_effect):
+    monkeypatch.setattr(os, "RWF_NOWAIT", 8, raising=False)  # conda-forge builds Python without it
+    monkeypatch.setattr(os, "preadv", Mock(side_effect=side_effect))
+
+
 @pytest.mark.parametrize("result", [0, 9, BlockingIOError(), OSError(errno.EIO, "spurious")])
 def test_a_short_or_failed_probe_is_a_miss(monkeypatch, result):
-    monkeypatch.setattr(os, "preadv", Mock(side_effect=[result]))
+    mock_probes(monkeypatch, [result])
     assert platform.read_cached(0, 10, 0) is None
 
 
@@ -207,5 +212,5 @@ def test_a_short_or_failed_probe_is_a_miss(monkeypatch, result):
     ("code", "can_probe"), [(errno.EAGAIN, True), (errno.EOPNOTSUPP, False), (errno.EINVAL, False)]
 )
 def test_support_for_probes_is_detected(monkeypatch, code, can_probe):
-    monkeypatch.setattr(os, "preadv", Mock(side_effect=OSError(code, "")))
+    mock_probes(monkeypatch, OSError(code, ""))
     assert platform.can_read_cached(0) is can_probe
