@@ -107,7 +107,7 @@ def test_a_wait_that_never_ends_fails():
 def test_every_planted_bug_has_a_recorded_seed_or_a_scenario():
     sources = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
     arguments = "".join(re.findall(r"^@finds\(([^)]*)\)", sources, re.MULTILINE))
-    assert MUTATIONS.keys() - seeded() == set(re.findall(r'"(\w+)"', arguments))
+    assert MUTATIONS.keys() == {*seeded(), *re.findall(r'"(\w+)"', arguments)}
 
 
 def test_every_bug_can_be_planted() -> None:

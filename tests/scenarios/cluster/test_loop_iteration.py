@@ -270,11 +270,11 @@ def test_queued_commands_do_not_time_out_while_slow_commands_make_progress() -> 
     with Sim(nodes=1, tunables=Tunables(slow_run_s=-1)) as sim:  # each entry takes only one command
         handle, began, replies = sim.handle("a"), sim.world.now, []
         sim.slow_disk("a", handle.timeout_s / 5)
-        for _ in range(20):
+        for _ in range(30):
             replies.append(submit(sim, "a", "INCR k"))
             sim.act("a", partial(handle.inflight.close, handle.batcher))
         sim.run_until(lambda: all(replies))
-        assert replies == [[number] for number in range(1, 21)]
+        assert replies == [[number] for number in range(1, 31)]
         assert sim.world.now - began > 3 * handle.timeout_s
 
 

@@ -221,7 +221,7 @@ def test_the_invalidation_of_another_clients_write_follows_a_read_in_flight(read
     with Sim() as sim:
         sim.call("a", "SET key 1")
         client, (commands, replies), commits = tracking(sim, "a"), READS[read], sim.hold(ACK)
-        sim.send("a", "SET busy 1")
+        sim.send("a", "SCRIPT LOAD return(1)")  # the next commands wait for its entry, and then share one
         sim.run(0.01)
         client.send("INCR count", *commands, "PING")
         sim.run(0.01)

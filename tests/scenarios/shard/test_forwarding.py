@@ -81,7 +81,7 @@ def test_a_batch_lost_with_its_leader_is_retried_only_by_its_origin(sim):
 
 def test_a_batch_forwarded_to_a_leader_that_steps_down_before_it_proposes_is_applied_once(sim):
     heartbeats = sim.hold(APPEND, sources="a")
-    sim.send("a", "FLUSHALL")  # a command waits until this entry is applied
+    sim.send("a", "SCRIPT LOAD return(1)")  # a command waits until this entry is applied
     sim.run(0.01)
     client = append(sim, "b", "x")
     sim.run(0.05)
