@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from tests.bench.delayed_links import delaying
 from tests.bench.peers import NODES, Target
 from tests.bench.processes import PeerError, running, wait_until_ready
 from tests.bench.wire import HOST, ServerError
@@ -33,21 +34,23 @@ def find_binary(tools: Path) -> str | None:
 
 
 @contextmanager
-def start_cluster(directory: Path, tools: Path, via: str = "leader") -> Iterator[Target]:
+def start_cluster(directory: Path, tools: Path, via: str = "leader", delay_ms: float = 0) -> Iterator[Target]:
     """Starts three members of the etcd in `tools` or on PATH. The target is the leader or a follower."""
     binary = find_binary(tools)
     if binary is None:
         raise PeerError(f"etcd was not found; install it with: .ci/bench python3 {tools}")
     first = free_ports(2 * NODES)
     ports = {f"node-{i + 1}": first + i for i in range(NODES)}
-    peer_urls = {name: f"http://{HOST}:{port + NODES}" for name, port in ports.items()}
     variables = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
     with ExitStack() as members:
+        host = members.enter_context(delaying(directory, delay_ms, [port + NODES for port in ports.values()]))
+        peer_urls = {name: f"http://{host}:{port + NODES}" for name, port in ports.items()}
         processes = {}
         for name, port in ports.items():
             command = [binary, "--name", name, "--data-dir", f"data/{name}", "--logger", "zap", "--log-level", "error"]
             command += [f"--{kind}-client-urls=http://{HOST}:{port}" for kind in ("listen", "advertise")]
-            command += [f"--{kind}-peer-urls={peer_urls[name]}" for kind in ("listen", "initial-advertise")]
+            command += [f"--listen-peer-urls=http://{HOST}:{port + NODES}"]
+            command += [f"--initial-advertise-peer-urls={peer_urls[name]}"]
             command += ["--initial-cluster", ",".join(map("=".join, peer_urls.items()))]
             # The data is discarded, and after SIGTERM a leader would wait to transfer its leadership.
             member = running(command, directory, directory / f"{name}.log", signal.SIGKILL, variables)

@@ -17,10 +17,18 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from tests.bench.delayed_links import DELAYED_HOST, delaying
 from tests.bench.processes import PeerError, running, wait_until_ready
-from tests.bench.wire import ServerError, ask, ask_info, fields
+from tests.bench.wire import HOST, ServerError, ask, ask_info, fields
 from tests.support.certificates import Authority
-from tests.support.cluster import CLUSTER_PORT_OFFSET, TLS_PORT_OFFSET, environment, free_ports, wait_until
+from tests.support.cluster import (
+    CLUSTER_PORT_OFFSET,
+    PEER_PORT_OFFSET,
+    TLS_PORT_OFFSET,
+    environment,
+    free_ports,
+    wait_until,
+)
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 REDIS_8 = REPOSITORY / ".redis-8/bin/redis-server"
@@ -78,12 +86,13 @@ def start_redis(directory: Path, tls: bool = False) -> Iterator[Target]:
 
 
 @contextmanager
-def start_redis_replicated(directory: Path, tls: bool = False) -> Iterator[Target]:
+def start_redis_replicated(directory: Path, tls: bool = False, delay_ms: float = 0) -> Iterator[Target]:
     """Starts a redis-server with two replicas, all with fdatasync enabled."""
     with ExitStack() as servers:
         start = partial(_start_redis_server, servers)
         master = start(directory / "data/node-1")
-        replicas = [start(directory / f"data/node-{i + 2}", master) for i in range(REDIS_REPLICAS)]
+        address = f"{servers.enter_context(delaying(directory, delay_ms, [master]))} {master}"
+        replicas = [start(directory / f"data/node-{i + 2}", address) for i in range(REDIS_REPLICAS)]
 
         def problems() -> list[str]:
             online = _online_replicas(master)
@@ -121,7 +130,7 @@ def _find_redis() -> str:
     return str(binary)
 
 
-def _start_redis_server(servers: ExitStack, directory: Path, master: int | None = None) -> int:
+def _start_redis_server(servers: ExitStack, directory: Path, master: str | None = None) -> int:
     directory.mkdir(parents=True, exist_ok=True)
     port = free_ports(1)
     command = [_find_redis(), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--daemonize", "no"]
@@ -129,14 +138,14 @@ def _start_redis_server(servers: ExitStack, directory: Path, master: int | None 
     # Start the initial sync immediately instead of after 5 s. The load comes later and is not affected.
     command += ["--repl-diskless-sync-delay", "0"]
     if master is not None:
-        command += ["--replicaof", f"127.0.0.1 {master}"]
+        command += ["--replicaof", master]
     log = directory.with_suffix(".log")
     process = servers.enter_context(running(command, directory, log, signal.SIGTERM))
     wait_until_ready(process, log, lambda: _redis_not_ready(port, master), timeout_s=300)  # it may load its AOF
     return port
 
 
-def _redis_not_ready(port: int, master: int | None) -> str | None:
+def _redis_not_ready(port: int, master: str | None) -> str | None:
     ask(port, "PING")
     if master is None:
         return None
@@ -222,6 +231,7 @@ def start_respkv_cluster(
     replicas: int = NODES,
     shares_port: bool = False,
     tls: bool = False,
+    delay_ms: float = 0,
     **options: str,
 ) -> Iterator[Target]:
     """Starts a cluster, by default three nodes that each replicate every shard. The target is shard 0's leader, n1.
@@ -236,11 +246,21 @@ def start_respkv_cluster(
     if shares_port:
         arguments += ["--shared-port", str(shared_port)]
     options |= {"APPENDFSYNC": appendfsync}
+    names = ["machine.toml"] if shares_port else [f"node-{i + 1}/respkv.toml" for i in range(nodes)]
+    files = [directory / "data" / name for name in names]
+    if tls or delay_ms:
+        command = [sys.executable, "-m", "respkv", *arguments, "--init-only"]
+        subprocess.run(command, cwd=code, env=environment({}), stdout=subprocess.DEVNULL, check=True)
     if tls:
-        files = ["machine.toml"] if shares_port else [f"node-{i + 1}/respkv.toml" for i in range(nodes)]
-        _configure_tls_ports(code, arguments, [directory / "data" / name for name in files], first + TLS_PORT_OFFSET)
+        _configure_tls_ports(files, first + TLS_PORT_OFFSET)
         options |= Authority(directory).node_options() | {"TLS_AUTH_CLIENTS": "no"}
-    with _start_respkv(code, directory, arguments, options, ports, shards) as leaders:
+    if delay_ms:
+        for file in files:
+            file.write_text(f'bind = "{HOST}"\n' + file.read_text().replace(f'"{HOST}"', f'"{DELAYED_HOST}"'))
+    with (
+        delaying(directory, delay_ms, [port + PEER_PORT_OFFSET for port in ports]),
+        _start_respkv(code, directory, arguments, options, ports, shards) as leaders,
+    ):
         if shares_port:  # each process opens it only when it is ready
             wait_until(lambda: _count_listeners(shared_port) == nodes, "all processes listen on the shared port")
         target = _respkv_target(first, ports, leaders, shards, appendfsync)
@@ -248,9 +268,11 @@ def start_respkv_cluster(
 
 
 @contextmanager
-def start_respkv_at(directory: Path, node: int, shards: int, code: Path, tls: bool = False) -> Iterator[Target]:
+def start_respkv_at(
+    directory: Path, node: int, shards: int, code: Path, tls: bool = False, delay_ms: float = 0
+) -> Iterator[Target]:
     """Starts three nodes whose leaders stay in place. The target is the node with this index; 0 leads shard 0."""
-    with start_respkv_cluster(directory, shards, "always", code, tls=tls, **FIXED_LEADERS) as target:
+    with start_respkv_cluster(directory, shards, "always", code, tls=tls, delay_ms=delay_ms, **FIXED_LEADERS) as target:
         processes = target.processes[node:] + target.processes[:node]  # the first one's time for handshakes is left out
         yield replace(
             target, processes=processes, port=target.port + node, tls_port=target.tls_port + node if tls else 0
@@ -261,10 +283,8 @@ def _count_listeners(port: int) -> int:
     return Path("/proc/net/tcp").read_text().count(f":{port:04X} 00000000:0000 0A")
 
 
-def _configure_tls_ports(code: Path, arguments: list[str], files: list[Path], first: int) -> None:
-    """Creates a cluster's configuration files with TLS ports. A variable would give all nodes the same port."""
-    command = [sys.executable, "-m", "respkv", *arguments, "--init-only"]
-    subprocess.run(command, cwd=code, env=environment({}), stdout=subprocess.DEVNULL, check=True)
+def _configure_tls_ports(files: list[Path], first: int) -> None:
+    """Adds TLS ports to a cluster's configuration files. A variable would give all nodes the same port."""
     for port, file in enumerate(files, first):
         file.write_text(f"tls-port = {port}\ntls-cluster-port = {port + CLUSTER_PORT_OFFSET}\n{file.read_text()}")
 

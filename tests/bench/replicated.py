@@ -33,7 +33,7 @@ def choose_cells(names: Sequence[str], client_counts: Sequence[int]) -> list[Wor
     return cells
 
 
-def choose_rows(profile: Profile, against: Path | None, tools: Path) -> list[Row]:
+def choose_rows(profile: Profile, against: Path | None, tools: Path, delay_ms: float = 0) -> list[Row]:
     """Returns Redis, and then for each of the clients' nodes the version in `against`, if any, and this version.
 
     etcd follows if it is installed. It has only the default client profile.
@@ -44,9 +44,9 @@ def choose_rows(profile: Profile, against: Path | None, tools: Path) -> list[Row
         for node, via in enumerate(ROLES)
         for name, code in versions.items()
     ]
-    rows = [replace(row, start=partial(row.start, tls=profile.tls), profile=profile) for row in rows]
+    rows = [replace(row, start=partial(row.start, tls=profile.tls, delay_ms=delay_ms), profile=profile) for row in rows]
     if profile == Profile() and etcd.find_binary(tools):
-        start = partial(etcd.start_cluster, tools=tools)
+        start = partial(etcd.start_cluster, tools=tools, delay_ms=delay_ms)
         rows += [Row(f"etcd-{via}", f"etcd, {via}", partial(start, via=via), etcd=True) for via in ROLES]
     return rows
 

@@ -365,6 +365,13 @@ def test_etcd_runs_only_the_workloads_that_it_has(capsys: pytest.CaptureFixture[
     assert [row[2] for row in printed_rows(capsys)] == [*systems, "etcd, leader", "etcd, follower", *systems]
 
 
+def test_a_write_of_every_system_crosses_the_delayed_links(capsys: pytest.CaptureFixture[str]) -> None:
+    """The latencies are lower bounds, which a busy machine cannot break."""
+    assert compare_replicated(only="set", clients="1", delay_ms=20, keys=100, rounds=1, seconds=0.5) == 0
+    for _, _, system, _, _, latencies, _ in printed_rows(capsys):
+        assert float(latencies.split(" / ")[0]) >= (80 if system.endswith("follower") else 40), system
+
+
 def test_nodes_and_processes_are_measured_in_both_views(capsys: pytest.CaptureFixture[str]) -> None:
     assert measure_scaling(layouts="3x2,p2", profile="production", clients=2, keys=100, requests=2400, rounds=1) == 0
     rows = printed_rows(capsys)

@@ -8,7 +8,14 @@ from statistics import median
 from typing import Annotated, Literal
 
 from cyclopts import Parameter
-from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory, ResolvedExistingFile, ResolvedPath
+from cyclopts.types import (
+    NonNegativeFloat,
+    PositiveFloat,
+    PositiveInt,
+    ResolvedExistingDirectory,
+    ResolvedExistingFile,
+    ResolvedPath,
+)
 from rich.console import Console
 from rich.table import Table
 
@@ -169,6 +176,7 @@ def compare_replicated(
     *,
     only: str = "get,hgetall,set,incr,lock,queue",
     clients: str = "1,50",
+    delay_ms: NonNegativeFloat = 0,
     profile: ProfileName = "default",
     against: ResolvedExistingDirectory | None = None,
     keys: PositiveInt = 100_000,
@@ -184,6 +192,8 @@ def compare_replicated(
         Names of workloads, separated by commas: get, hgetall, zrange, set, setex, incr, lock, queue.
     clients
         Numbers of connections, separated by commas.
+    delay_ms
+        The delay of each direction of each link between servers. Clients are not delayed.
     profile
         The client profile.
     against
@@ -199,7 +209,7 @@ def compare_replicated(
     """
     cells = replicated.choose_cells(choose("workload", only, replicated.WORKLOADS), parse_numbers("--clients", clients))
     require_checkout("--against", against)
-    rows = replicated.choose_rows(PROFILES[profile], against, tools)
+    rows = replicated.choose_rows(PROFILES[profile], against, tools, delay_ms)
     with prepared(Load("", pipeline=1, seconds=seconds, keyspace=keys)) as (base, facts):
         require_compiled_driver(base)
         bench = replicated.ReplicatedBench(base.driver, base.load, base.directory, base.progress, tools=tools)
@@ -208,7 +218,7 @@ def compare_replicated(
     for system, row in {"redis": "redis", "etcd": "etcd-leader"}.items():
         if row in results.facts:
             facts[system] = results.facts[row][1]["version"]
-    facts |= {"profile": profile, "keys": str(keys)}
+    facts |= {"profile": profile, "keys": str(keys), "link delay": f"{delay_ms:g} ms"}
     return print_tables([replicated.table(results), ""], facts, set(results.notes))
 
 
