@@ -91,7 +91,11 @@ class ClusterFacts(NamedTuple):
 
 
 class LeaderTransfers:
-    """Applies `next_leader` while a replica leads. The node keeps `facts` current."""
+    """Applies `next_leader` while a replica leads. The node keeps `facts` current.
+
+    Attributes:
+        deferred: the transfer that is due, but waits for the end of an execution.
+    """
 
     def __init__(
         self,
@@ -103,6 +107,7 @@ class LeaderTransfers:
         membership: Membership,
     ) -> None:
         self.facts = ClusterFacts()
+        self.deferred: Transfer | None = None
         self._placement = Placement(group.id, shard.replicas, handle.tunables)
         self._shard = shard
         self._group = group
@@ -126,6 +131,7 @@ class LeaderTransfers:
 
     def on_elected(self) -> None:
         self._retry_at, self._cause, self._has_built, self._build_wait_until = {}, None, False, None
+        self.deferred = None
         self._handle.take_command_counts()
         elections = self._group.elections
         if elections.transferred_by in elections.stopping_peers:  # that cause ends with the node's restart
@@ -156,6 +162,9 @@ class LeaderTransfers:
             self._cause, self._cause_since = cause, now
         if transfer is None or not self._is_due(transfer, now):
             return
+        if self._execution.defers_raft_changes and not _TIMING[transfer.cause].interrupts:
+            self.deferred = transfer
+            return
         self._retry_at[transfer.cause] = now + _TIMING[transfer.cause].retry_s
         if cause is Cause.PLACEMENT:
             self._placement.note_transfer(now)
@@ -165,6 +174,12 @@ class LeaderTransfers:
         if self._execution.defers_raft_changes:
             self._execution.abandon()
         self._group.transfer(transfer.to)
+
+    def review_deferred(self) -> None:
+        """Starts the deferred transfer if it is still due. No tick may fall between two executions."""
+        if (transfer := self.deferred) is not None and not self._execution.defers_raft_changes:
+            self.deferred = None
+            self.review(placed=transfer.to if transfer.cause is Cause.PLACEMENT else None)
 
     def _choose(self, placed: str | None) -> Transfer | None:
         own, keys, replacement = self._own_fitness(), self._repair.keys, self._repair.replacement
@@ -218,9 +233,7 @@ class LeaderTransfers:
     def _is_due(self, transfer: Transfer, now: float) -> bool:
         if now - self._cause_since < self._confirm_s(transfer) or now < self._retry_at.get(transfer.cause, now):
             return False
-        if transfer.to in self._group.needs_spool:  # each attempt would stop writes, and time out
-            return False
-        return _TIMING[transfer.cause].interrupts or not self._execution.defers_raft_changes
+        return transfer.to not in self._group.needs_spool  # otherwise each attempt would stop writes, and time out
 
     def _confirm_s(self, transfer: Transfer) -> float:
         if transfer.cause is Cause.BUILDING and self._has_built:

@@ -350,6 +350,8 @@ class Replica:
         if self.membership.is_step_deferred:
             self.membership.advance()
             self.transfers.review()
+        if self.transfers.deferred is not None:
+            self.transfers.review_deferred()
         self._run(self.handle.pump)
         if self.snapshots.senders:  # single chunks delay clients less than a whole tick's worth
             self.snapshots.resume()

@@ -8,6 +8,7 @@ from respkv.cluster.map import NEWEST_VERSION
 from respkv.peers.messages import Greeting
 from tests.scenarios.safety.cross_shard import STEP_S, X0, X1, X2, Y1, begin, three_shards
 from tests.sim.cluster import Sim
+from tests.sim.faults.degraded import degrade
 from tests.sim.mutations import finds
 from tests.sim.network import raft
 from tests.sim.workloads.cross_shard_workload import key_on
@@ -109,3 +110,29 @@ def test_a_participant_logs_the_time_at_which_it_has_seen_a_key_expire():
         assert engine.expiry(Y1.encode()) <= engine.clock_ms
         assert last_indexes(sim) == [before[0], before[1] + 1, before[2]]
         sim.call("b", "DEBUG SET-ACTIVE-EXPIRE 1")
+
+
+def read_until(sim, goal):
+    """Keeps rounds running without a break, and fails unless `goal()` holds within three seconds."""
+    clients, end = [sim.send("b", f"SINTER {S0} {S1}") for _ in range(3)], sim.world.now + 3
+    while not goal():
+        assert sim.world.now < end
+        for client in clients:
+            if client.has_reply:
+                assert client.reply() == []
+                client.send(f"SINTER {S0} {S1}")
+        sim.run(0.001)
+
+
+@pytest.mark.slow
+def test_consecutive_rounds_do_not_keep_a_degraded_leader():
+    with Sim(shards=3) as sim:
+        degrade(sim["a"])
+        read_until(sim, lambda: sim.leaders[0] in "bc")
+
+
+@pytest.mark.slow
+def test_consecutive_rounds_do_not_stall_a_membership_change():
+    with Sim(nodes=4, shards=3) as sim:
+        sim.operate("MOVE 0 c d", wait=False)
+        read_until(sim, lambda: "c" not in sim.replica("a").group.committed_configuration.voters)
