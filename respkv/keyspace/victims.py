@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterable
 from itertools import repeat
 from typing import Final
 
@@ -32,7 +33,6 @@ PAGE_BYTES: Final = 200
 """The memory that the key index needs for one page of a large collection. Each page is stored under an internal key of
 its own."""
 _TIMERS_SAMPLED_MAX: Final = 10_000
-_GROWTH_SAMPLED: Final = 64
 
 
 def keys_bytes(db: Db, rng: random.Random) -> int:
@@ -55,25 +55,24 @@ def keys_bytes(db: Db, rng: random.Random) -> int:
     return count * KEY_BYTES + db.engine.expiring_count * EXPIRY_BYTES + names + pages * PAGE_BYTES
 
 
-def growth(db: Db, columns: Columns) -> tuple[int, int]:
-    """Estimates from a sample how much an entry in flight adds to `keys_bytes` and to the live records.
+def growth(db: Db, entries: Iterable[Columns]) -> tuple[int, int]:
+    """Estimates how much the `entries` in flight add to `keys_bytes` and to the live records.
 
-    Nothing is subtracted for what it deletes. If the sample is cold or corrupt, the entry counts once it is applied.
+    If one of the keys is cold or corrupt, the entries count only once they are applied.
     """
-    engine, stride = db.engine, 1 + len(columns.keys) // _GROWTH_SAMPLED
-    keys, sizes = columns.keys[::stride], columns.sizes[::stride]
+    last: dict[bytes, tuple[int, int]] = {}
+    for columns in entries:
+        last.update(zip(columns.keys, zip(columns.sizes, columns.fields or repeat(0), strict=False), strict=True))
+    engine, memory_bytes, data_bytes = db.engine, 0, 0
     try:
-        stored = without_waiting(engine.fetcher, list, map(engine.stored_bytes, keys))
+        stored = without_waiting(engine.fetcher, list, map(engine.stored_bytes, last))
     except (ColdRead, Damaged):
         return 0, 0
-    memory_bytes = data_bytes = 0
-    for key, size, stored_bytes, field in zip(keys, sizes, stored, columns.fields[::stride] or repeat(0), strict=False):
-        if field in DELETING_TYPES:
-            continue
-        if not stored_bytes and engine.has_keys_in_memory:
-            memory_bytes += KEY_BYTES + len(key)
-        data_bytes += size if field < 0 else max(0, size - stored_bytes)  # a delta replaces nothing
-    return memory_bytes * stride, data_bytes * sum(columns.sizes) // max(1, sum(sizes))
+    for (key, (size, field)), stored_bytes in zip(last.items(), stored, strict=True):
+        is_kept = field not in DELETING_TYPES
+        memory_bytes += (is_kept - bool(stored_bytes)) * (KEY_BYTES + len(key))
+        data_bytes += size if is_kept and field < 0 else is_kept * size - stored_bytes  # a delta replaces nothing
+    return max(0, memory_bytes) if engine.has_keys_in_memory else 0, max(0, data_bytes)
 
 
 def random_keys(db: Db, sample_size: int, rng: random.Random) -> list[bytes]:

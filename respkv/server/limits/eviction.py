@@ -3,8 +3,7 @@
 `maxmemory` covers the keys of all replicas on this node: each key, its location on disk and its expiry
 (`respkv.keyspace.victims.keys_bytes`), and their search indexes. Values are on disk and do not count. The read cache,
 the Raft log and client buffers have their own limits. `max-data-bytes` covers the same replicas' live records, values
-included. On a leader, both also cover the entries in flight. Usage is polled ten times per second, so it can exceed a
-limit by the writes of one interval.
+included. Usage is polled ten times per second, so it can exceed a limit by the writes of one interval.
 
 In-memory collections (the cached elements of hashes, lists and similar types) get the part of `maxmemory` that keys do
 not use, up to `collection-memory`, shared between the shards.
@@ -15,6 +14,8 @@ policy finds no victim in the shards led here, commands flagged `denyoom` get `-
 leader announces that its shard is full (`ShardFull`), so that other nodes refuse writes instead of forwarding them.
 `respkv.server.limits.degradation` covers replicas whose limits or usage differ.
 
+With `noeviction`, a leader's entries in flight count too. No key is evicted for them, because they may still be lost.
+
 The pages of a dropped collection count as usage until they are removed, but no key is evicted on their account.
 """
 
@@ -24,6 +25,7 @@ import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import Final, NamedTuple
 
 from respkv import errors
@@ -118,13 +120,6 @@ class _Limit:
         return _Share(held_bytes, excess_bytes * held_bytes // max(1, self.used_bytes - self._fixed_bytes) + 1)
 
 
-def _growth(replica: Replica) -> tuple[int, int]:
-    """Returns the memory and the data that the entries in flight add, except for a chunked one."""
-    proposals = replica.handle.inflight.proposals.values()
-    found = [growth(replica.machine.db, each.columns) for each in proposals if each.columns is not None]
-    return sum(memory for memory, _ in found), sum(data for _, data in found)
-
-
 def _is_migrating(replica: Replica) -> bool:
     """Whether the shard owns no slots, or stores keys of slots that it does not own."""
     return not replica.shard.tokens or bool(replica.machine.db.hidden)
@@ -211,18 +206,33 @@ class Evictor(Service):
         """Measures usage, then evicts keys or refuses writes. Call ten times per second, and after a limit changes."""
         self._update_usage_tracking()
         memory, data, budget_bytes = self._memory, self._data, self._collection_bytes
-        added = [(each, *_growth(each)) for each in self._replicas] if memory.limit_bytes or data.limit_bytes else []
         if memory.limit_bytes:
-            memory.update({each.shard.id: self._held_bytes(each) + size_bytes for each, size_bytes, _ in added})
+            memory.update({replica.shard.id: self._held_bytes(replica) for replica in self._replicas})
             budget_bytes = min(budget_bytes, memory.limit_bytes - memory.used_bytes)
         if data.limit_bytes:
-            data.update({each.shard.id: each.engine.measure_data() + size_bytes for each, _, size_bytes in added})
+            data.update({replica.shard.id: replica.engine.measure_data() for replica in self._replicas})
+        if self._policy == NO_EVICTION and (memory.limit_bytes or data.limit_bytes):
+            self._count_entries_in_flight()
         over = memory.is_exceeded or data.is_exceeded
         full = over and not self._start_evictions()
         divide_memory(budget_bytes, [replica.machine.db.pages for replica in self._replicas])
         self._track_time_over_limit(over)
         self._set_full(full)
         self._expire_announcements()
+
+    def _count_entries_in_flight(self) -> None:
+        """Adds them to the usage, except for a chunked one. That takes a lookup per key, so it is done only if they
+        could exceed a limit."""
+        in_flight = {
+            replica: [each.columns for each in replica.handle.inflight.proposals.values() if each.columns is not None]
+            for replica in self._replicas
+        }
+        bytes_max = sum(len(each.records) + KEY_BYTES * len(each.keys) for each in chain(*in_flight.values()))
+        limits = self._memory, self._data
+        if any(0 < limit.limit_bytes < limit.used_bytes + bytes_max for limit in limits):
+            for replica, entries in in_flight.items():
+                for limit, size_bytes in zip(limits, growth(replica.machine.db, entries), strict=True):
+                    limit.used_bytes += size_bytes if limit.limit_bytes else 0
 
     def _track_time_over_limit(self, over: bool) -> None:
         if over and self._over_since is None:

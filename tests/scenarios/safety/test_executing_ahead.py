@@ -9,6 +9,7 @@ import pytest
 
 from respkv.raft.messages import ACK
 from respkv.shard.pipeline.execution import State
+from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.state.executor import Executor
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
@@ -297,11 +298,23 @@ def test_the_limits_count_the_entries_in_flight(options, write):
         assert (send(sim, "INCR j").outcome(STEP_S), first.has_reply) == ("OOM", False)
 
 
-def test_an_overwrite_in_flight_is_not_counted_twice():
-    with Sim(max_data_bytes=300_000) as sim:
+@pytest.mark.parametrize(
+    ("policy", "writes"),
+    [
+        ("noeviction", [["SET", "k", "w" * 200_000]]),
+        ("noeviction", ["RENAME k j"]),
+        ("noeviction", [["SET", "j", "w" * 10_000]] * 30),
+        ("allkeys-lru", [["SET", "j", "w" * 200_000]]),
+    ],
+    ids=["overwrite", "rename", "repeated", "eviction"],
+)
+def test_entries_in_flight_cause_no_needless_refusal_and_no_eviction(policy, writes):
+    with Sim(max_data_bytes=300_000, maxmemory_policy=policy) as sim:
         assert sim.call("a", ["SET", "k", "v" * 200_000]) == b"OK"
         sim.slow_disk("b", 0.5)
         sim.slow_disk("c", 0.5)
-        send(sim, ["SET", "k", "w" * 200_000])
+        send(sim, *writes)
         sim.run(0.2)
-        assert sim.call("a", "INCR j") == 1
+        assert not send(sim, "INCR other").has_reply
+        waiting = [args[0] for batch in sim.handle("a").inflight.queued_or_proposed() for args in batch.commands]
+        assert EVICT_OP not in waiting
