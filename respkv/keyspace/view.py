@@ -166,10 +166,11 @@ class ReadView:
         """
         if not self.exists(key):
             return b""
-        if self.is_ahead and self._in_flight.has_change(key):
+        is_in_flight = self.is_ahead and self._in_flight.has_change(key)
+        if is_in_flight and self._in_flight.last_write(key) is not None:
             return self._source.fingerprint(key)
         engine, state = self._engine, None if self.batch is None else self.batch.changes.get(key)
-        if engine.has_deltas(key) if state is None else isinstance(state, Patch) or is_expiry(state):
+        if (is_in_flight or engine.has_deltas(key)) if state is None else isinstance(state, Patch) or is_expiry(state):
             size_bytes = engine.stored_bytes(key)
             if size_bytes > WHOLE_BYTES_MAX or (
                 isinstance(found := self._find(key), Patch | Measure) and length_of(found) > WHOLE_BYTES_MAX

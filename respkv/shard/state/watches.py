@@ -72,7 +72,8 @@ class Watches:
                 db.changes.pending_watches.setdefault(key, []).append((found, len(found) + 1))
                 db.changes.watched_version = version + 1
             else:
-                watch_versions[key] = watch_versions.pop(key, (version,))[0], now
+                oldest = watch_versions.pop(key, (version,))[0]
+                watch_versions[key] = version if db.is_ahead and db.has_unapplied_write(key) else oldest, now
             self._added_bytes += len(key)
             found += (db.fingerprint(key), version)
         if self._added_bytes > KEYS_BYTES_MAX // 8:
@@ -101,8 +102,8 @@ class Watches:
                 return
             del watch_versions[oldest]
 
-    def applied(self, keys: Iterable[bytes], changes: Changes | None) -> None:
-        """Invalidates the versions of the keys that an applied Raft entry wrote.
+    def applied(self, db: Db, keys: Iterable[bytes], changes: Changes | None) -> None:
+        """Invalidates the versions of the keys that the last applied entry wrote, unless their WATCH ran ahead of it.
 
         `changes` is given if this node executed the entry's commands. It tells which keys they changed, and which of
         those they watched afterwards.
@@ -111,7 +112,8 @@ class Watches:
         if changes is not None and changes.batch.forgot:
             watch_versions.clear()
         for key in watch_versions.keys() & set(keys if changes is None else changes.touched):
-            del watch_versions[key]
+            if watch_versions[key][0] < _version(db, db.seen_index):
+                del watch_versions[key]
         if changes is not None and changes.pending_watches:
             # Any WATCH that did not see this entry has a lower version.
             watch_versions.update(dict.fromkeys(changes.pending_watches, (changes.watched_version, self._now())))

@@ -11,6 +11,7 @@ from respkv.raft.messages import ACK
 from respkv.shard.pipeline.execution import State
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.state.executor import Executor
+from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.network import raft
@@ -156,7 +157,7 @@ def test_blocked_workers_get_one_element_each_from_entries_in_flight():
 
 @finds("watch_misses_entries_in_flight")
 def test_a_write_in_flight_aborts_only_the_transactions_that_watched_before_it():
-    with Sim() as sim:
+    with Sim(tunables=Tunables(write_history_bytes_max=1000)) as sim:
         early, late = sim.connect("a"), sim.connect("a")
         early.pipeline("SET k 1", "WATCH k")
         acks, before = sim.hold(ACK, targets="a"), last_index(sim)
@@ -168,7 +169,17 @@ def test_a_write_in_flight_aborts_only_the_transactions_that_watched_before_it()
         assert last_index(sim) == before + 2
         acks.release()
         assert (early.outcomes()[-2], late.outcomes()) == (None, [b"1", b"OK"])
+        sim.call("a", ["MSET", *range(1000)])  # more keys than the write history holds
         assert late.pipeline("MULTI", "INCR k", "EXEC")[-1] == [2]
+
+
+def test_watch_does_not_load_a_large_string_whose_expiry_is_in_flight():
+    with Sim() as sim:
+        sim.call("a", ["SET", "k", "v" * 300_000])
+        engine = sim.replica("a").engine
+        with patch.object(engine, "get", wraps=engine.get) as get:
+            assert in_sequence(sim, "EXPIRE k 90", "INCR j;WATCH k") == ([1, b"OK"], 2)
+        assert b"k" not in [call.args[0] for call in get.call_args_list]
 
 
 @finds("expiry_in_flight_not_logged")
