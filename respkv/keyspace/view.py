@@ -92,7 +92,7 @@ class ReadView:
             changes.is_opaque = True
             if self.is_ahead:
                 began_at = self._now()
-                self.suspender.wait()
+                self.suspender.wait()  # it is resumed only once the log is applied: see `stop_running_ahead`
                 changes.log_wait_s = self._now() - began_at
 
     @property

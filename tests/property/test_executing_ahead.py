@@ -24,6 +24,7 @@ from tests.compat.histories import History
 from tests.compat.targets import comparable, plain
 from tests.support.clock import stopped_clock
 from tests.support.engines import compact, open_test_engine, random_page_limits
+from tests.support.one_leader import leading, ops
 from tests.support.one_shard import NOW_MS
 
 IN_FLIGHT_MAX = 3
@@ -148,6 +149,16 @@ def test_running_ahead_changes_no_reply_and_no_data(tmp_path, first, engine):
     counts = sum((compare(tmp_path, seed, engine) for seed in range(first, first + 4)), Counter())
     assert counts["ran ahead"] > 500
     assert counts["waited"] > 20
+
+
+def test_ordinary_commands_do_not_wait_for_the_log(tmp_path):
+    """Any use of `Db.engine` would make them, and the commands after them."""
+    with leading(tmp_path) as leader:
+        leader(f"SCRIPT LOAD {SCRIPT}")
+        for line in [*ORDINARY, "RPUSH l# ?", "ZADD z# 1 ?", "SADD s# ?", "RENAME s# r#", RARE[-1]] * 2:
+            result = leader.run(ops(line.replace("#", "0").replace("?", "1")))
+            assert not result.changes.is_opaque, line
+            leader.commit(result)
 
 
 def _keep_any_cached_pages(self, key):

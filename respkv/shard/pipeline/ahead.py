@@ -14,7 +14,8 @@ from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
 
 
 def _is_opaque(proposal: Proposal) -> bool:
-    """Applying internal records also changes the state in memory, such as the script cache, locks or slots."""
+    """Whether its changes are, or it is chunked, or it has internal records. Applying those also changes the state in
+    memory, such as the script cache, locks or slots."""
     if proposal.columns is None:
         return True
     return proposal.result is not None and (

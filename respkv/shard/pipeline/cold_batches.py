@@ -48,7 +48,7 @@ class ColdBatches:
         self._prefetcher = prefetcher
 
     def prefetch(self) -> None:
-        """Closes the open batch, and starts the fetches of the new ones. They overlap with the entry in flight."""
+        """Closes the open batch, and starts the fetches of the new ones. They overlap with the commits."""
         self._inflight.close(self._batcher)
         for batch in self._inflight.queue.copy():
             if batch.fetch is None:

@@ -1,9 +1,8 @@
 """Holds the reads of one shard that cannot be answered immediately.
 
 A read waits for the lease, for a majority to confirm this node's leadership (ReadIndex), for a remote leader's
-response, or for its data to be fetched from disk. The *entry in flight* is the Raft entry that the leader has
-proposed and not yet applied. If that entry changes a collection, a read of the collection waits until the entry is
-applied, and is answered before the next entry is proposed. At its deadline a read gets `-CLUSTERDOWN`.
+response, or for its data to be fetched from disk. A read of a collection that an entry in flight changes waits until
+that entry is applied, or until the next execution begins. At its deadline a read gets `-CLUSTERDOWN`.
 
 A read must not see later writes of its own client. So pending reads join the batch of writes that is about to be
 proposed, and a batch that is forwarded to the leader includes the pending reads of its clients. A read that waits
@@ -89,7 +88,7 @@ class ReadResult(Enum):
     """The result of trying to answer a read from the applied state."""
 
     HANDLED = auto()
-    DEFERRED = auto()  # it must be repeated after the entry in flight is applied, or its data is fetched
+    DEFERRED = auto()  # it must be repeated after an entry in flight is applied, or its data is fetched
     NEEDS_LOG = auto()
     TAKEN_BACK = auto()  # its caller will submit it again, with its later reads
 

@@ -1,6 +1,6 @@
 """Tracks which state machine of a shard applies log entries on this node, and which one serves reads.
 
-The two differ only while a slow execution is suspended.
+The two differ only while an execution is suspended.
 """
 
 from __future__ import annotations

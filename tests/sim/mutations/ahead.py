@@ -68,7 +68,7 @@ def unlogged_before_earlier_entries(replace: Replace) -> None:
         return is_skipped
 
 
-@mutation("the entries in flight stay visible after a lost leadership", kinds=("counter",), **_FAILOVERS)
+@mutation("the entries in flight stay visible after a lost leadership", kinds=("counter",), **_FAILOVERS | {"keys": 4})
 def entries_survive_leadership(replace: Replace) -> None:
     @wrap(replace, LeaderRole, "_change_role")
     def change_role(original: Any, self: LeaderRole, leads_in: int) -> None:
