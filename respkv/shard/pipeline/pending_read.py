@@ -27,7 +27,7 @@ class Read:
     asked_at: float  # the time of its arrival
     deadline: float
     slot_epoch: int = 0
-    deferred_at: int = -1  # the applied index at which it last had to wait for the entry in flight
+    deferred_at: int = -1  # the applied index at which it last had to wait for an entry in flight
     fetch: Fetch | None = None  # the last one for which it has waited
     is_paced: bool = False  # it was queued behind cold reads
     cold_attempts: int = 0

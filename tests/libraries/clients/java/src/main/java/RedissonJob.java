@@ -29,8 +29,9 @@ class RedissonJob extends Job {
         super(args);
         redisson = usesManual ? fromManual() : withDefaults();
         // Without CLEAR, a cache misses the invalidations during a reconnection, as it does with Redis.
+        // It would also keep the old value that a lagging replica returns after the invalidation.
         var options = LocalCachedMapOptions.<String, String>name(prefix + "cached")
-            .reconnectionStrategy(ReconnectionStrategy.CLEAR);
+            .reconnectionStrategy(ReconnectionStrategy.CLEAR).readMode(ReadMode.MASTER);
         var reader = redisson.getLocalCachedMap(options);
         var writer = redisson.getLocalCachedMap(options);
         cached = new CachedValue(() -> reader.get("field"), value -> writer.fastPut("field", value));
