@@ -57,7 +57,7 @@ def test_plain_sets_are_acknowledged_before_they_are_applied_if_nothing_depends_
         group.lease_until = float("-inf")
         assert sim.call("a", "GET log") == b"x"
     elif does_lookups == "a command":
-        assert sim.call("a", "APPEND log y") == 2
+        assert sim.connect("a").pipeline("MULTI", "DBSIZE", "APPEND log y", "EXEC")[-1] == [1, 2]
     assert client.outcome() == b"OK"
     assert before_apply == ({"reply", "commit index"} if does_lookups == "nobody" else set())
     assert_converged(sim, b"xy" if does_lookups == "a command" else b"x")
