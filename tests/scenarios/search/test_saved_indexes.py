@@ -8,6 +8,7 @@ import json
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -358,7 +359,7 @@ def test_no_file_is_written_once_the_replica_has_closed() -> None:
     with saved_cluster() as sim:
         index_files = sim.replica("a").index_files
         make_blue(sim, KEYS[:5])
-        sim.run_until(lambda: index_files._is_saving)
+        sim.run_until(lambda: index_files._is_saving and isinstance(index_files._awaited, partial), "a write is queued")
         sim.act("a", index_files.stop)
         calls = sim["a"].disk.record(when=is_index_file)
         sim.run(1)

@@ -99,9 +99,10 @@ def query_an_undecided_batch(sim, state):
         sim.handle("a").timeout_s = 0.01
     acks, responses, forwards = sim.hold(ACK), sim.hold(FORWARDED), sim.record(FORWARD)
     if state == "queued":
-        append(sim, "a", "0")
+        sim.send("a", "MULTI", "DBSIZE", "APPEND log 0", "EXEC")  # nothing runs ahead of it
     client = append(sim, "d", "1")
     sim.run(0.15)
+    assert len(sim.handle("a").inflight.queue) == (state == "queued")
     assert bool(responses.messages) == (state == "timed out at the leader")
     responses.discard()
     sim.reconnect("d", "a")
