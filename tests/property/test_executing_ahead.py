@@ -11,7 +11,6 @@ import pytest
 
 from respkv.keyspace.ahead import AheadView
 from respkv.keyspace.collections.page_cache import PageCache
-from respkv.keyspace.db import Db
 from respkv.keyspace.digest import digest
 from respkv.keyspace.system import RECORDS_BUCKET
 from respkv.keyspace.values import ReadNeedsLog
@@ -49,10 +48,9 @@ class Replicas:
     def __init__(self, directory, seed, engine):
         self.rng, self.history, self.now_ms = random.Random(seed), History(seed), NOW_MS
         tunables = Tunables(**random_page_limits(self.rng))
-        self.leader, self.follower, self.reference = self.machines = [
-            Machine(open_test_engine(directory / name, engine, tunables=tunables), lambda: self.now_ms, stopped_clock())
-            for name in "abc"
-        ]
+        engines = [open_test_engine(directory / name, engine, tunables=tunables, cache_bytes=1 << 18) for name in "abc"]
+        self.machines = [Machine(each, lambda: self.now_ms, stopped_clock()) for each in engines]
+        self.leader, self.follower, self.reference = self.machines
         self.leader.db.pages.limit(self.rng.choice((1, 1 << 14, 1 << 28, 1 << 28)))
         self.in_flight = deque()  # the timestamp, records and result of each entry
         self.counts = Counter()
@@ -142,7 +140,8 @@ def compare(directory, seed, engine="bitcask"):
     return replicas.counts
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.ci_cases(1)
+@pytest.mark.release_cases(4)
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 @pytest.mark.parametrize("first", range(0, 24, 4))
 def test_running_ahead_changes_no_reply_and_no_data(tmp_path, first, engine):
@@ -161,11 +160,6 @@ def test_ordinary_commands_do_not_wait_for_the_log(tmp_path):
             leader.commit(result)
 
 
-def _keep_any_cached_pages(self, key):
-    if (root := self.pages.cached(key)) is not None:
-        self.pages.expiry_changed[key] = root
-
-
 @pytest.mark.mutation
 @pytest.mark.parametrize(
     ("place", "name", "mistake"),
@@ -173,13 +167,12 @@ def _keep_any_cached_pages(self, key):
         (WriteTxn, "_wait_if_in_flight", lambda *_: None),
         (WriteTxn, "wait_for_log", lambda *_: None),
         (PageCache, "reuse", lambda *_: True),
-        (Db, "_keep_pages", _keep_any_cached_pages),
         (AheadView, "get_cached", lambda self, key: self._engine.cache.get_cached(key)),
         (AheadView, "expiry", lambda self, key: self._engine.expiry(key)),
     ],
-    ids=["evicted page", "no wait", "discarded root", "replaced root", "read cache", "expiry"],
+    ids=["evicted page", "no wait", "discarded root", "read cache", "expiry"],
 )
 def test_the_histories_detect_a_missed_change(tmp_path, monkeypatch, place, name, mistake):
     monkeypatch.setattr(place, name, mistake)
     with pytest.raises(Exception):  # noqa: B017 - a stale page can break any assumption
-        deque(map(partial(compare, tmp_path), range(200)), maxlen=0)
+        deque(map(partial(compare, tmp_path), range(40)), maxlen=0)

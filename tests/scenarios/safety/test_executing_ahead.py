@@ -123,6 +123,14 @@ def test_a_lost_leadership_discards_the_pages_of_all_entries_in_flight():
         assert [sim.call("a", f"LRANGE {key} 0 -1") for key in "kj"] == [[b"a"], [b"a"]]
 
 
+@finds("replaced_pages_kept")
+def test_a_list_does_not_reappear_when_the_string_that_replaces_it_gets_an_expiry():
+    with Sim() as sim:
+        sim.call("a", "RPUSH k e")
+        assert in_sequence(sim, f"SET k {'v' * 150}", "EXPIRE k 90") == ([b"OK", 1], 2)
+        assert sim.send("a", "LLEN k").outcome() == "WRONGTYPE"
+
+
 @finds("served_survive_leadership")
 def test_a_client_that_only_a_lost_entry_has_served_keeps_waiting():
     with Sim() as sim:

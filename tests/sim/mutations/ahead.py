@@ -6,6 +6,7 @@ from typing import Any
 
 from respkv.keyspace.changes import Changes
 from respkv.keyspace.collections.page_cache import PageCache
+from respkv.keyspace.db import Db
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.server.events.notify import ShardObserver
 from respkv.shard.pipeline import ahead
@@ -149,6 +150,15 @@ def applied_with_old_observer(replace: Replace) -> None:
         reader, self._reader = self._reader, None
         original(self, *args, **options)
         self._reader = reader if self.suspender.is_busy else None
+
+
+@mutation("a change of expiry keeps the pages of a collection that an entry in flight has replaced")
+def replaced_pages_kept(replace: Replace) -> None:
+    def keep_pages(self: Db, key: bytes) -> None:
+        if (root := self.pages.cached(key)) is not None:
+            self.pages.expiry_changed[key] = root
+
+    replace(Db, "_keep_pages", keep_pages)
 
 
 @mutation("a batch that has seen a key in flight expire gets no entry")

@@ -79,7 +79,7 @@ def messages_reordered(replace: Replace) -> None:
         return 0
 
 
-@mutation("`ordered-pipelines` does not order writes across shards", seed=12, tasks=_POLLED, **_ORDERED)
+@mutation("`ordered-pipelines` does not order writes across shards", seed=18, tasks=_POLLED, **_ORDERED)
 def pipeline_not_ordered(replace: Replace) -> None:
     replace(Order, "is_ordered", lambda _self, _session: False)
 
@@ -147,7 +147,7 @@ def message_overtakes_invalidation(replace: Replace) -> None:
     replace(Messaging, "_when_drained", lambda _self, _sender, call: call())
 
 
-@mutation("a peer's message does not wait for the notifications from other leaders", seed=1, **_NOTIFIED)
+@mutation("a peer's message does not wait for the notifications from other leaders", seed=4, **_NOTIFIED)
 def message_overtakes_notification(replace: Replace) -> None:
     message_overtakes_invalidation(replace)
 

@@ -174,7 +174,7 @@ def waits_for_lost_key(replace: Replace) -> None:
 
 @mutation(
     "commands fail on a corrupt record although a replica could take over",
-    seed=2,
+    seed=4,
     degrades=True,
     cache_bytes=0,
     faults={"corruption": 50.0},
