@@ -65,7 +65,7 @@ def growth(db: Db, entries: Iterable[Columns]) -> tuple[int, int]:
         last.update(zip(columns.keys, zip(columns.sizes, columns.fields or repeat(0), strict=False), strict=True))
     engine, memory_bytes, data_bytes = db.engine, 0, 0
     try:
-        stored = without_waiting(engine.fetcher, list, map(engine.stored_bytes, last))
+        stored = without_waiting(engine.fetcher, lambda: list(map(engine.stored_bytes, last)))
     except (ColdRead, Damaged):
         return 0, 0
     for (key, (size, field)), stored_bytes in zip(last.items(), stored, strict=True):
