@@ -22,16 +22,16 @@ from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, Protocol
 
 from respkv.keyspace.collections.data_types import VALUES
 from respkv.keyspace.collections.orphans import CHECKS_PER_STEP, PAGES_MAX, Orphans, in_batches
 from respkv.keyspace.collections.tree import collection_id_and_last
 from respkv.keyspace.prefetch import Prefetch, without_waiting
-from respkv.keyspace.slots import CopyAttempt
+from respkv.keyspace.slots import CopyAttempt, SlotRecord, SlotSet
 from respkv.keyspace.system import PAGES_BUCKET, client_key, is_name, page_key, parse_page_key
 from respkv.keyspace.values import TREE_FLAG, ColdRead
-from respkv.keyspace.view import ReadView
+from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
 from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD, Columns
 
@@ -43,6 +43,16 @@ _SAMPLED_COLLECTIONS: Final = 1000
 _IDENTIFIED_BYTES_MAX: Final = 1 << 20  # a larger value is rarely a root, and reading it would stall the event loop
 
 
+class TrackedDb(Protocol):
+    """The part of `Db` that a `DropTracker` reads."""
+
+    hidden: SlotSet
+    slot_record: SlotRecord
+
+    @property
+    def engine(self) -> Reader: ...
+
+
 class DropTracker(Orphans):
     """Finds the orphans of `db`, which must pass it every applied entry. Implements `ReplacementListener`.
 
@@ -52,7 +62,7 @@ class DropTracker(Orphans):
 
     types: Container[int] = frozenset(each | TREE_FLAG for each in VALUES)
 
-    def __init__(self, db: ReadView) -> None:
+    def __init__(self, db: TrackedDb) -> None:
         super().__init__(db.engine)
         self._db = db
         self._is_in_memory = db.engine.has_keys_in_memory
