@@ -81,7 +81,7 @@ class InvariantChecker:
         self._maps: dict[int, ClusterMap] = {}
         self._led_since: dict[int, float] = {}
         self._stamps: WeakKeyDictionary[Machine, tuple[float, int, bool]] = WeakKeyDictionary()
-        self._applied_at: WeakKeyDictionary[Machine, float] = WeakKeyDictionary()
+        self._applied_at: WeakKeyDictionary[object, float] = WeakKeyDictionary()
         self._matches: dict[tuple[int, str], tuple[int, list[int]]] = {}
 
     def added(self, shard_log: ShardLog, command: bytes, index: int, term: int) -> None:
@@ -94,7 +94,7 @@ class InvariantChecker:
     def applied(self, replica: SimReplica, index: int, term: int, command: bytes, before: int) -> None:
         """Checks an entry that a replica applies; `before` is its previous applied index."""
         shard = replica.shard.id
-        self._applied_at[replica.machine] = self._world.clock()
+        self._applied_at[replica.machine.engine] = self._world.clock()  # the reading and the executing machine share it
         applied = self._applied[shard]
         entry = (term, crc32(command), replica.group.term)
         if index not in applied:
@@ -235,9 +235,9 @@ class InvariantChecker:
         if is_ahead and not was_ahead:
             # The time of day has stepped back. The shard's time continues from when its last entry was applied, so it
             # loses the time that this entry took to commit, once.
-            then_s = max(then_s, self._applied_at.get(machine, then_s))
+            then_s = max(then_s, self._applied_at.get(machine.engine, then_s))
             if machine.engine.clock_ms < then_ms and self._is_applied(machine):  # the last execution wrote no entry
-                then_s, then_ms = self._applied_at.get(machine, then_s), machine.engine.clock_ms
+                then_s, then_ms = self._applied_at.get(machine.engine, then_s), machine.engine.clock_ms
         # The previous execution may have been discarded, as an aborted round is. Its timestamp then binds nothing.
         was_discarded = now_ms < then_ms and machine.engine.clock_ms < then_ms and self._is_applied(machine)
         if not was_discarded and now_ms - then_ms < (clock_s - then_s) * 1000 * SLOWEST - STEP_MS:
