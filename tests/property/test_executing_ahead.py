@@ -17,6 +17,7 @@ from respkv.keyspace.values import ReadNeedsLog
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.protocol.runs import Ops
+from respkv.shard.state.executor import CommandHitCorruption
 from respkv.shard.state.machine import Machine
 from respkv.tunables import Tunables
 from tests.compat.histories import History
@@ -174,5 +175,5 @@ def test_ordinary_commands_do_not_wait_for_the_log(tmp_path):
 )
 def test_the_histories_detect_a_missed_change(tmp_path, monkeypatch, place, name, mistake):
     monkeypatch.setattr(place, name, mistake)
-    with pytest.raises(Exception):  # noqa: B017 - a stale page can break any assumption
+    with pytest.raises((AssertionError, CommandHitCorruption)):  # a stale root names pages that are gone
         deque(map(partial(compare, tmp_path), range(40)), maxlen=0)

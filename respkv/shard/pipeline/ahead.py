@@ -13,9 +13,9 @@ from respkv.raft.group import Group
 from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
 
 
-def _is_opaque(proposal: Proposal) -> bool:
-    """Whether its changes are, or it is chunked, or it has internal records. Applying those also changes the state in
-    memory, such as the script cache, locks or slots."""
+def _must_be_applied_first(proposal: Proposal) -> bool:
+    """Whether it is chunked, or has opaque changes or internal records. Applying such records also changes the state
+    in memory, such as the script cache, locks or slots."""
     if proposal.columns is None:
         return True
     return proposal.result is not None and (
@@ -42,7 +42,7 @@ class EntriesInFlight:
         group = self._group
         if group.commit != group.applied or group.applied < self._blocked_through or not self.are_whole_log:
             return False
-        return not any(each.is_overdue or _is_opaque(each) for each in self._inflight.proposals.values())
+        return not any(each.is_overdue or _must_be_applied_first(each) for each in self._inflight.proposals.values())
 
     def block_executions(self) -> None:
         """Makes the next execution wait until the present entries are applied."""
