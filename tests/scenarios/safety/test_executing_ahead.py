@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import takewhile
 from unittest.mock import patch
 
 import pytest
 
 from respkv.raft.messages import ACK
-from respkv.shard.pipeline.execution import State
+from respkv.shard.pipeline.execution import NOTIFY_AFTER_S, State
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.state.executor import Executor
 from respkv.tunables import Tunables
@@ -281,6 +282,30 @@ def test_an_execution_that_waits_for_the_log_makes_way_for_a_leadership_transfer
         sim.begin_transfer("a", "b")
         acks.release()
         assert (first.reply(), waiting.outcomes()[-1], sim.leader()) == (1, [1, 2], "b")
+
+
+@pytest.mark.parametrize("wait_s", [0, 3 * NOTIFY_AFTER_S], ids=["resumed", "abandoned"])
+def test_the_calls_of_a_script_that_waits_for_the_log_are_reported_once(wait_s):
+    script = "redis.call('lpush','j',1);redis.pcall('hlen','j');redis.log(3,'once');return(redis.call('dbsize'))"
+    with Sim() as sim:
+        sim.call("a", f"SCRIPT LOAD {script}")
+        monitor = sim.connect("a")
+        monitor("MONITOR")
+        acks = sim.hold(ACK, targets="a")
+        send(sim, "INCR k")
+        waiting = send(sim, padded(1), f"EVAL {script} 0")
+        assert sim.replica("a").leader_role.execution.state is State.AWAITS_LOG
+        sim.run(wait_s)
+        acks.release()
+        assert waiting.outcomes()[-1] == 2
+        sim.call("a", "ECHO end")
+        lines = takewhile(lambda line: b"ECHO" not in line, iter(monitor.reply, None))
+        calls = [line.split(b"lua] ")[1] for line in lines if b"lua]" in line]
+        assert calls == [b'"lpush" "j" "1"', b'"hlen" "j"', b'"dbsize"']
+        info = sim.call("a", "INFO commandstats errorstats")
+        assert b"cmdstat_lpush:calls=1," in info
+        assert b"errorstat_WRONGTYPE:count=1\r" in info
+        assert len(sim.events("script_says")) == 1
 
 
 def test_a_hot_collection_is_read_while_it_always_has_an_entry_in_flight():
