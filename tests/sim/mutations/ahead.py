@@ -168,4 +168,4 @@ def expiry_in_flight_not_logged(replace: Replace) -> None:
 
 @mutation("an execution runs ahead of flushes and internal records")
 def ahead_of_opaque_entries(replace: Replace) -> None:
-    replace(ahead, "_is_opaque", lambda proposal: proposal.columns is None)
+    replace(ahead, "_must_be_applied_first", lambda proposal: proposal.columns is None)
