@@ -1,6 +1,6 @@
 # Runs and tests respkv. Requires Python 3.11 or newer; dependencies are installed into .venv.
 #
-#   make run        start a three-node cluster in ./data, for redis-cli -p 7001, with a dashboard on port 9121
+#   make run        start a three-node cluster in ./data, on the ports 7001 to 7003, with a dashboard on port 9121
 #   make lint       run ruff, the format check, mypy and the import contracts
 #   make test       lint, and the smoke tests: most unit tests, a simulated cluster, and a real one whose leader
 #                   is killed; installs only into .venv

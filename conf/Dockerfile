@@ -2,7 +2,7 @@
 #
 #   docker build -f conf/Dockerfile -t respkv .
 #   docker run --rm -p 127.0.0.1:6379:6379 -v respkv:/data respkv
-#   redis-cli ping
+#   respkv shell PING    # or redis-cli ping
 #
 # This serves local clients and containers on the same network. Only Docker restricts access: `-p 6379:6379` admits
 # everyone who can reach this machine, regardless of its firewall. Set a password in that case:

@@ -3,7 +3,7 @@
 #   export RESPKV_CLUSTER_SECRET=$(openssl rand -hex 32)
 #   chmod a+r conf/prometheus.yml conf/alerts.yml    # Prometheus runs as another user
 #   docker compose -f conf/compose.yaml up --build --wait
-#   redis-cli -p 6379
+#   docker compose -f conf/compose.yaml exec n1 /opt/respkv/bin/respkv shell    # or redis-cli -p 6379
 #
 # Keep the secret for later Compose commands. The cluster view announces the names n1, n2 and n3, which resolve only
 # inside the `respkv` network; from outside, use the standalone view. The ports are published to this machine only; set

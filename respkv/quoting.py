@@ -24,6 +24,10 @@ _WORD: Final = re.compile(
 )
 _ESCAPE: Final = re.compile(rb"\\(?:x(?P<hex>[0-9a-fA-F]{2})|(?P<byte>.))", re.DOTALL)
 _CONTROLS: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+_ESCAPES: Final = {ord("\\"): b"\\\\", ord('"'): b'\\"'} | {ord(byte): b"\\" + name for name, byte in _CONTROLS.items()}
+_ESCAPED_BYTES: Final = tuple(
+    _ESCAPES.get(byte) or (bytes((byte,)) if 0x20 <= byte < 0x7F else b"\\x%02x" % byte) for byte in range(256)
+)
 
 
 class UnbalancedQuotesError(ValueError):
@@ -47,3 +51,10 @@ def split_words(line: bytes) -> list[bytes]:
 
 def _unescape(escape: re.Match[bytes]) -> bytes:
     return bytes([int(escape["hex"], 16)]) if escape["hex"] else _CONTROLS.get(escape["byte"], escape["byte"])
+
+
+def escaped(word: bytes) -> bytes:
+    """Returns `word` as it is written between double quotes, in printable ASCII (Redis's `sdscatrepr`)."""
+    if word.isalnum():
+        return word
+    return b"".join(map(_ESCAPED_BYTES.__getitem__, word))

@@ -17,17 +17,21 @@ def for_cluster(configs: Sequence[Config], shards: int) -> str:
     first = configs[0]
     node = first.self_node
     uses_tls, cluster_uses_tls = first.tls_port == node.port, first.tls_cluster_port == node.cluster_port
-    sections = {
-        "Connect to any node, as to one Redis server:": [
-            _redis_cli(first, node.host, node.port, uses_tls=uses_tls),
-            _redis_py("Redis", first, node.port, uses_tls=uses_tls),
-        ],
-        "Or as to a Redis Cluster:": [
-            _redis_cli(first, node.host, node.cluster_port, "-c", uses_tls=cluster_uses_tls),
-            _redis_py("RedisCluster", first, node.cluster_port, uses_tls=cluster_uses_tls),
-        ],
-        "Or through Sentinel:": _sentinel(configs),
-    } | _monitoring(configs)
+    sections = (
+        _shell(first)
+        | {
+            "Connect any Redis client to any node, as to one Redis server:": [
+                _redis_cli(first, node.host, node.port, uses_tls=uses_tls),
+                _redis_py("Redis", first, node.port, uses_tls=uses_tls),
+            ],
+            "Or as to a Redis Cluster:": [
+                _redis_cli(first, node.host, node.cluster_port, "-c", uses_tls=cluster_uses_tls),
+                _redis_py("RedisCluster", first, node.cluster_port, uses_tls=cluster_uses_tls),
+            ],
+            "Or through Sentinel:": _sentinel(configs),
+        }
+        | _monitoring(configs)
+    )
     if shards > 1:
         return _render(sections) + (
             "\nCommands are fastest within one shard. A hash tag keeps keys together: {user1}:name, {user1}:age."
@@ -38,8 +42,9 @@ def for_cluster(configs: Sequence[Config], shards: int) -> str:
 
 def for_machine(configs: Sequence[Config], shared: HostPort) -> str:
     """Returns the text for the processes of a machine, which have these `configs` and the port `shared`."""
-    connect = [_redis_cli(configs[0], *shared, uses_tls=bool(configs[0].tls_port))]
-    return _render({"Connect as to one Redis server; all processes share this port:": connect} | _monitoring(configs))
+    client = _redis_cli(configs[0], *shared, uses_tls=bool(configs[0].tls_port))
+    connect = {"Connect as to one Redis server; all processes share this port:": [client]}
+    return _render(_shell(configs[0]) | connect | _monitoring(configs))
 
 
 def dashboard_address(config: Config) -> HostPort:
@@ -51,11 +56,15 @@ def _render(sections: dict[str, list[str]]) -> str:
     return "\n".join("\n  ".join((title, *lines)) for title, lines in sections.items() if lines)
 
 
+def _shell(config: Config) -> dict[str, list[str]]:
+    suggest_node(config)
+    login = f", with the password in {AUTH_VARIABLE}" if config.requirepass else ""
+    return {f"Type commands{login}:": [suggestions.command("shell")]}
+
+
 def _monitoring(configs: Sequence[Config]) -> dict[str, list[str]]:
-    suggest_node(configs[0])
-    login = f", with the password in {AUTH_VARIABLE}" if configs[0].requirepass else ""
     dashboards = [f"http://{dashboard_address(config)}/" for config in configs if config.metrics_port]
-    return {f"Show the cluster's state{login}:": [suggestions.command("status")], "Open the dashboard:": dashboards[:1]}
+    return {"Show the cluster's state:": [suggestions.command("status")], "Open the dashboard:": dashboards[:1]}
 
 
 def _redis_cli(config: Config, host: str, port: int, *flags: str, uses_tls: bool) -> str:

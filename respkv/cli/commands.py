@@ -33,8 +33,9 @@ ABOUT = """A sharded, replicated, durable and linearizable server for the Redis 
 
 Start here:
 
-    respkv cluster ./data     three local nodes; then: redis-cli -p 7001
+    respkv cluster ./data     three local nodes, on the ports 7001 to 7003
     respkv server             one node at 127.0.0.1:6379, data in ./respkv-data
+    respkv shell              send commands; any Redis client works too
     respkv status             shard leaders and replication lag
     respkv import dump.rdb    load an RDB file from Redis or Valkey
 
@@ -101,6 +102,26 @@ RESPKV_CLUSTER_SECRET and RESPKV_REQUIREPASS on each:
     respkv cluster DIR --processes 4 --hosts 10.0.0.1,10.0.0.2,10.0.0.3 \\
         --host 10.0.0.1
     respkv cluster DIR --processes auto --join 10.0.0.1:6379 --host 10.0.0.4
+"""
+
+SHELL = """Sends commands to a server and prints the replies, as redis-cli does.
+
+For example:
+
+    respkv shell --url localhost:7001 SET greeting hello
+    respkv shell --url localhost:7001 < commands.txt
+    respkv shell --url localhost:7001          a prompt
+
+Options must come before the command. Without a command, it runs each line of
+its input, or shows a prompt with history and Tab completion. SUBSCRIBE and
+MONITOR print messages until Ctrl-C, which also ends a blocked command.
+
+No command is sent twice. If the connection breaks, the rest of the input is not
+sent. The prompt reconnects for the next command, with the same login and
+database. On a terminal, control characters in replies are always escaped.
+
+The exit status is 1 if any reply is or contains an error, or the connection
+breaks. Leaving the prompt gives 0.
 """
 
 STATUS = """Shows nodes, shards, leaders, replication lag and the running change.
@@ -300,6 +321,10 @@ def run(words: Sequence[str]) -> int:
     """Runs the command line `words` and returns the exit status. Raises ConfigError and OSError."""
     if words and words[0] in ("import", "export"):  # the parser would take `-`, the standard stream, for an option
         words = ["" if word == "-" else word for word in words]
+    if words and words[0] == "shell":
+        from respkv.cli.shell.command import separate_options
+
+        words = ["shell", *separate_options(words[1:])]
     try:
         result = app(words, exit_on_error=False, print_error=False, result_action="return_value")
     except UnusedCliTokensError as error:
@@ -436,6 +461,22 @@ def _cluster(
     return cluster.run(
         resolve_path_argument("DIR", directory), wanted, Tunables.from_environment(), init_only=init_only
     )
+
+
+_RAW = "Print values without types and quotes. [default: if the output is not a terminal]"
+
+
+@app.command(name="shell", help=SHELL)
+def _shell(
+    *words: Annotated[str, Parameter(name="COMMAND", help="A command and its arguments.")],
+    url: Url = DEFAULT_URL,
+    database: Annotated[int, Parameter(name=("--database", "-n"), help="The database to select.")] = 0,
+    raw: Annotated[bool | None, Parameter(help=_RAW, negative="--no-raw")] = None,
+    tls: TlsFlags = NO_TLS,
+) -> int:
+    from respkv.cli.shell import command
+
+    return command.run(words, tls.url(url), database, is_raw=raw)
 
 
 @app.command(name="status", help=STATUS)

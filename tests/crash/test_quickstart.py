@@ -53,7 +53,8 @@ def prepare_checkout(directory: Path) -> dict[str, str]:
 
 def check_banner(banner: str, variables: dict[str, str]) -> None:
     """Pastes the commands of the banner into a new terminal, and opens its link."""
-    for command in re.findall(r"^  (redis-cli .*|.*respkv status.*)", banner, re.M):
+    assert re.search(r"^  /\S+/respkv shell --url 127.0.0.1:7001$", banner, re.M)
+    for command in re.findall(r"^  (redis-cli .*|.*respkv (?:shell|status).*)", banner, re.M):
         shell = ["bash", "-c", command]
         wait_until(lambda shell=shell: not subprocess.run(shell, input=b"PING", env=variables, cwd="/").returncode)
     assert re.search(r"^  /\S+/respkv shard add --url 127.0.0.1:7001$", banner, re.M)

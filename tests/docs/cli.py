@@ -17,6 +17,7 @@ from respkv.admin.tls import VARIABLE_PREFIX, TlsOptions
 from respkv.cli.commands import app
 from respkv.cli.connection import TLS_HELP
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE
+from respkv.cli.shell.prompt import HISTORY_VARIABLE
 from respkv.config import options
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.suggestions import URL_VARIABLE
@@ -38,6 +39,7 @@ def variables() -> dict[str, str]:
     found = {
         URL_VARIABLE: "Replaces `redis://127.0.0.1:6379` as the default of `--url`.",
         AUTH_VARIABLE: "The password for `--url`, unless the URL has one.",
+        HISTORY_VARIABLE: "Replaces `~/.respkv_history` as the history of `respkv shell`, which keeps no passwords.",
     }
     source = {SOURCE_AUTH_VARIABLE: "The password for `SOURCE` of `respkv import` and `respkv compare`."}
     for field in fields(TlsOptions):

@@ -117,6 +117,12 @@ def test_status_reaches_every_node_through_its_tls_port(secured: Secured, tool: 
     assert [node["address"] for node in nodes] == expected
 
 
+def test_the_shell_takes_the_flags_and_the_password(secured: Secured, tool: Tool) -> None:
+    assert tool("shell", "--url", secured.url(1), *secured.flags, "ACL", "WHOAMI") == (0, "admin\n")
+    status, output = tool("shell", "--url", secured.url(1), *secured.flags[4:], "PING")
+    assert (status, "--cert" in output) == (1, True), output
+
+
 @pytest.mark.parametrize(
     ("words", "expected"),
     [

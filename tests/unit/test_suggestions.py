@@ -130,4 +130,5 @@ def test_the_banner_has_what_a_port_with_tls_and_a_password_needs() -> None:
     files = "--cacert '/my ca' --cert /crt --key /key"
     assert f"\n  redis-cli -p 7001 --tls {files} --askpass\n" in text
     assert f"\n  respkv status --url rediss://127.0.0.1:7001 {files}\n" in text
+    assert f"RESPKVCLI_AUTH:\n  respkv shell --url rediss://127.0.0.1:7001 {files}\n" in text
     assert "hunter2" not in text

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from respkv.commands.core.table import Spec
+from respkv.quoting import escaped
 from respkv.reply import Simple
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
@@ -18,11 +19,6 @@ from respkv.server.events.outbox import Outbox
 from respkv.system.clock import Clock
 
 REDACTED: Final = b"(redacted)"
-
-_ESCAPES: Final = {ord("\\"): b"\\\\", ord('"'): b'\\"', 10: b"\\n", 13: b"\\r", 9: b"\\t", 7: b"\\a", 8: b"\\b"}
-_ESCAPED_BYTES: Final = tuple(
-    _ESCAPES.get(byte) or (bytes((byte,)) if 0x20 <= byte < 0x7F else b"\\x%02x" % byte) for byte in range(256)
-)
 
 
 class Monitors:
@@ -67,15 +63,8 @@ class Monitors:
 def monitor_line(unix_us: int, database: int, address: str, args: Sequence[bytes]) -> bytes:
     """Formats a MONITOR line as Redis does: `1339518083.107412 [0 127.0.0.1:60866] "keys" "*"`."""
     seconds, micros = divmod(unix_us, 1_000_000)
-    words = b" ".join(b'"%b"' % printed(arg) for arg in args)
+    words = b" ".join(b'"%b"' % escaped(arg) for arg in args)
     return b"%d.%06d [%d %b] %b" % (seconds, micros, database, address.encode(), words)
-
-
-def printed(text: bytes) -> bytes:
-    """Escapes quotes, backslashes and non-printable bytes, as Redis's sdscatrepr does."""
-    if text.isalnum():
-        return text
-    return b"".join(map(_ESCAPED_BYTES.__getitem__, text))
 
 
 # Also matches misspelled names, and those that CONFIG SET rejects.

@@ -1,0 +1,103 @@
+"""The shell's interactive prompt, with history and completion."""
+
+from __future__ import annotations
+
+import os
+import sys
+import termios
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import respkv.server.commands  # noqa: F401 - registers the commands
+from respkv.admin.client import ClientError
+from respkv.cli.credentials import with_login_hint
+from respkv.cli.output import print_error
+from respkv.cli.shell.session import Session
+from respkv.commands.core.table import all_specs, find, resolve
+from respkv.quoting import UnbalancedQuotesError, split_words
+from respkv.reply import RespError
+from respkv.server.events.monitor import redacted
+
+HISTORY_VARIABLE: Final = "RESPKVCLI_HISTFILE"
+HISTORY_LINES_MAX: Final = 1000
+_HELP: Final = "Type a Redis command. Tab completes it, `help COMMAND` describes it, and `quit` or Ctrl-D exits."
+
+
+class _LineEditor:
+    """GNU readline, with a history file that only its owner can read. Without that module, lines are read plainly."""
+
+    def __init__(self) -> None:
+        self._file = Path(os.environ.get(HISTORY_VARIABLE) or os.path.expanduser("~/.respkv_history"))
+        try:
+            import readline
+        except ImportError:
+            self._readline = None
+            return
+        self._readline = readline
+        readline.set_auto_history(False)
+        readline.set_history_length(HISTORY_LINES_MAX)
+        readline.set_completer_delims(" ")
+        readline.set_completer(self._complete)
+        readline.parse_and_bind("bind ^I rl_complete" if "libedit" in str(readline.__doc__) else "tab: complete")
+        readline.parse_and_bind("set enable-bracketed-paste off")  # so that each pasted line is one command
+        with suppress(OSError):
+            readline.read_history_file(self._file)
+
+    def remember(self, line: str, words: Sequence[bytes]) -> None:
+        """Adds a line without a password to the history. Only a valid command is saved: a mistyped one may have one."""
+        if self._readline is None or list(redacted(words)) != list(words):
+            return
+        self._readline.add_history(line)
+        with suppress(RespError, OSError):  # the home directory may be read-only, as in a container
+            resolve(words)
+            os.close(os.open(self._file, os.O_CREAT | os.O_WRONLY, 0o600))
+            self._readline.append_history_file(1, self._file)
+
+    def _complete(self, start: str, number: int) -> str | None:
+        assert self._readline is not None
+        before = self._readline.get_line_buffer()[: self._readline.get_begidx()].lower().split()
+        names = (spec.name.split("|") for top in all_specs() for spec in (top, *top.subcommands.values()))
+        found = sorted({name[-1] for name in names if name[:-1] == before and name[-1].startswith(start.lower())})
+        if number >= len(found):
+            return None
+        return (found[number] if start.islower() else found[number].upper()) + " "
+
+
+def _describe(words: Sequence[bytes]) -> str:
+    spec = find(words[0]) if words else None
+    if spec is None:
+        return _HELP
+    if words[1:]:
+        spec = spec.subcommands.get(words[1].lower(), spec)
+    return f"{spec.name.replace('|', ' ').upper()} {spec.syntax}".rstrip() + f"\n{spec.summary}"
+
+
+def interact(session: Session) -> None:
+    """Runs commands until `quit` or the end of the input."""
+    editor = _LineEditor()
+    print(_HELP)
+    while True:
+        database = f"[{session.database}]" if session.database else ""
+        try:
+            line = input(f"{session.address}{database}{'' if session.queued is None else '(TX)'}> ")
+            if not (words := split_words(os.fsencode(line))):
+                continue
+            if (name := words[0].lower()) in (b"quit", b"exit"):
+                return
+            if name == b"help":
+                print(_describe(words[1:]))
+                continue
+            editor.remember(line, words)
+            session.run(words)
+        except UnbalancedQuotesError:
+            print_error("unbalanced quotes")
+        except ClientError as error:
+            termios.tcflush(sys.stdin, termios.TCIFLUSH)  # the rest of a pasted transaction must not run without MULTI
+            print_error(f"{with_login_hint(str(error))}. The next command reconnects, without any MULTI or WATCH.")
+        except KeyboardInterrupt:
+            print()
+        except EOFError:
+            print()
+            return

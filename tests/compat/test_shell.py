@@ -1,0 +1,51 @@
+"""Compares the output of `respkv shell` with that of redis-cli."""
+
+from __future__ import annotations
+
+import io
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from respkv.cli import main
+from tests.support.cluster import START_S
+
+pytestmark = pytest.mark.skipif(not shutil.which("redis-cli"), reason="Redis's tools are not in PATH")
+
+LINES = rb"""FLUSHALL
+SET k "a\x00\xff\"\\\n\t b"
+GET k
+GET absent
+INCR k
+RPUSH list 1 2 3 4 5 6 7 8 9 10 'it\'s' ""
+LRANGE list 0 -1
+LRANGE absent 0 -1
+HSET hash f 1 g 2
+HGETALL hash
+HGETALL absent
+SADD set a
+SMEMBERS set
+SMEMBERS absent
+ZADD scores 1.5 a
+ZRANGE scores 0 -1 WITHSCORES
+XADD stream 1 f v
+XRANGE stream - +
+MULTI
+LRANGE list 0 -1
+INCR k
+BLPOP absent 0.01
+EXEC
+EVAL "redis.setresp(3) return {true, false}" 0
+"""
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("flag", ["--raw", "--no-raw"])
+def test_the_output_is_that_of_redis_cli(single, capsysbinary, monkeypatch, flag, protocol):
+    command = ["redis-cli", "-p", str(single.port), flag, f"-{protocol}"]
+    expected = subprocess.run(command, input=LINES, capture_output=True, timeout=START_S).stdout
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"HELLO %d\nPING\n%b" % (protocol, LINES))))
+    main(["shell", "--url", f"127.0.0.1:{single.port}", flag])
+    assert capsysbinary.readouterr().out.partition(b"PONG\n")[2] == expected
