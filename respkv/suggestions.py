@@ -35,7 +35,8 @@ _ARGUMENTS: Final = {
     "shard remove": "SHARD", "shard replicas": "N",
 }  # fmt: skip
 _CONNECTS: Final = re.compile(
-    r"(backup forget|change|compare|config|export|health|import|node|shard|shell|status|top|verify)\b(?!.* --(help|url))"
+    r"(backup forget|change|compare|config|export|health|import|node|shard|shell|status|top|verify)\b"
+    r"(?!.* --(help|url))"
 )
 _SUGGESTION: Final = re.compile(r"""`(respkv|pip) ((?:[^`'"]|'[^']*'|"'")+)`""")
 _DEFAULT_URL: Final = re.compile(r"(redis://)?127\.0\.0\.1:6379")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
+from collections.abc import Sequence
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -10,6 +12,7 @@ import msgspec
 
 from respkv.admin.overview import NodeStatus, Watcher
 from respkv.admin.summary import NodeSummary, summarize
+from respkv.histogram import REQUEST_KINDS, percentiles
 from respkv.printable import printable
 
 SLOWLOG_ENTRIES: Final = 10
@@ -43,6 +46,7 @@ def sample_cluster(watcher: Watcher) -> dict[str, Any]:
     data: dict[str, Any] = msgspec.to_builtins(summary)
     return data | {
         "time": time.time(),
+        "latency": _latency(nodes),
         "nodes": [_node(*each) for each in zip(nodes, summary.nodes, strict=True)],
         "slow": sorted(slow, key=lambda entry: -entry["time"])[:SLOWLOG_ENTRIES],
     }
@@ -70,12 +74,26 @@ def _node(node: NodeStatus, summary: NodeSummary) -> dict[str, Any]:
             "commands": int(info.get("total_commands_processed", 0)) - monitoring,
             "monitoring": monitoring,
             "by_command": {name: each for name, each in by_command.items() if name not in MONITORING_COMMANDS},
+            "latency": _latency([node]),
             "cold_reads": _cold_reads(info),
             "overload": _overload(info),
             "cross_shard": {name: int(info.get(f"cross_shard_{name}", 0)) for name in CROSS_SHARD_COUNTERS},
             "search": {name: int(info.get(f"search_{field}", 0)) for name, field in _SEARCH_FIELDS.items()},
         }
     )
+
+
+def _latency(nodes: Sequence[NodeStatus]) -> dict[str, dict[str, int] | None]:
+    """Returns the recent request latency of all clients of `nodes`, by kind; None if there were no such requests."""
+    found: dict[str, dict[str, int] | None] = {}
+    for kind in REQUEST_KINDS:
+        counts: Counter[int] = Counter()
+        for node in nodes:
+            pairs = (part.split("=") for part in node.info.get(f"{kind}_latency_counts", "").split(",") if part)
+            counts.update({int(us): int(count) for us, count in pairs})
+        p50_us, p99_us = percentiles(counts, 50, 99)
+        found[kind] = {"p50_us": p50_us, "p99_us": p99_us} if counts else None
+    return found
 
 
 def _overload(info: dict[str, str]) -> dict[str, Any]:

@@ -137,7 +137,21 @@ def _screen(now: dict[str, Any], before: dict[str, Any], history: list[float]) -
     optional = _overload(now, before, seconds), _cold_reads(now, before, seconds)
     tables = [_nodes(now, before), *(table for table in optional if table.rows)]
     tables += _shards(now, before, seconds), _commands(called, seconds), _slow(now)
-    return Group(head, *cross_shard, *_notices(now), *tables)
+    return Group(_latency(now), head, *cross_shard, *_notices(now), *tables)
+
+
+def _milliseconds(us: int) -> str:
+    return f"{us / 1000:,.{2 if us < 1000 else 1 if us < 10_000 else 0}f}"
+
+
+def _latency(now: dict[str, Any]) -> Text:
+    """Returns the line with the request latency of the cluster's clients."""
+    parts = [
+        f"{kind}s {_milliseconds(each['p50_us'])} ms median, {_milliseconds(each['p99_us'])} ms p99"
+        for kind, each in now["latency"].items()
+        if each
+    ]
+    return cell(f"latency: {'; '.join(parts) or 'no recent requests'}", "bold")
 
 
 def _cross_shard(now: dict[str, Any], before: dict[str, Any], seconds: float, commands_per_s: float) -> Text:
@@ -262,7 +276,7 @@ def _shards(now: dict[str, Any], before: dict[str, Any], seconds: float) -> Tabl
 
 
 def _commands(called: dict[str, dict[str, float]], seconds: float) -> Table:
-    table = _table("Commands", "command", "calls/s", "us/call", "p99 us")
+    table = _table("Commands", "command", "calls/s", "execution us", "execution p99 us")
     for name, each in sorted(called.items(), key=lambda item: -item[1]["calls"])[:_COMMANDS]:
         if calls := each["calls"]:
             counts = calls / seconds, each["us"] / calls, each["p99_us"]

@@ -463,6 +463,7 @@ class NodeCore:
     def tick(self) -> None:
         """Drives elections, heartbeats and timeouts. Call it every `TICK_S`; any exception is fatal."""
         self._outlines.tick()
+        self.server.timekeeper.requests.tick()
         self.replica_set.tick()
         if not (self._shard_count.is_open or self.vetting.is_suspended):
             for replica in self.replicas.values():

@@ -68,9 +68,10 @@ class _Window:
             up to a minute.
         catch_up: the schedule that paces a non-voter's backlog, from when sending to it last started or resumed.
         reader: set while the follower is sent entries from the log spool.
+        round_trip_s: a moving average of the time from sending a message until its acknowledgement, for monitoring.
     """
 
-    __slots__ = ("bytes", "catch_up", "progress_at", "reader", "rewound_at", "sent", "timeout_s")
+    __slots__ = ("bytes", "catch_up", "progress_at", "reader", "rewound_at", "round_trip_s", "sent", "timeout_s")
 
     def __init__(self) -> None:
         self.sent: deque[tuple[int, int]] = deque()
@@ -79,6 +80,7 @@ class _Window:
         self.timeout_s = LOST_AFTER_S
         self.catch_up: CatchUp | None = None
         self.reader: SpoolReader | None = None
+        self.round_trip_s = 0.0
 
     def add(self, last_index: int, size: int, now: float) -> None:
         if not self.sent:
@@ -141,6 +143,13 @@ class Replicator:
         core = self._core
         is_trimmed = core.leader and core.next[core.nodes[name]] <= core.log.base_index
         return is_trimmed and core.is_connected(name) and name not in self.needs_snapshot
+
+    def round_trips_s(self) -> dict[str, float]:
+        """On a leader, returns the round-trip time of each connected follower."""
+        core = self._core
+        return {
+            name: each.round_trip_s for name, each in self._windows.items() if core.leader and core.is_connected(name)
+        }
 
     def _base_for(self, name: str) -> int:
         """Returns the index after which every entry can be sent to follower `name`."""
@@ -320,6 +329,7 @@ class Replicator:
         core.note_response(name, now)
         if success:
             window.acknowledged(next_index - 1, now)
+            window.round_trip_s += (now - sent - window.round_trip_s) / 16
             core.raise_match(name, next_index - 1)
             if next_index > core.next[node]:  # a stale response must not rewind
                 core.next[node] = next_index

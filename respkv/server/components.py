@@ -296,6 +296,7 @@ class ServerComponents:
             readiness=self.readiness,
             replicas=self.replicas,
             reported_version=self.reported_version,
+            request_latency=self.timekeeper.requests,
             router=self.router,
             stats=self.stats,
             tracking=self.events.tracking,

@@ -50,6 +50,8 @@ _AT_FDCWD: Final = -100
 _RENAME_NOREPLACE: Final = 1
 _TCP_INFO_BYTES: Final = 136
 _TCP_INFO_BYTES_ACKED: Final = 120  # offset in struct tcp_info; bytes_received follows it
+_TCP_INFO_LAST_DATA_RECV: Final = 52
+_JIFFY_MS_MAX: Final = 10
 _TCP_LISTEN: Final = "0A"  # the state column of /proc/net/tcp
 _STAT_ARG_START: Final = 45  # index in /proc/PID/stat, counted from the field after the command name
 _DARWIN_OPEN_MAX: Final = 10_240
@@ -341,6 +343,16 @@ def tcp_bytes(sock: Any) -> tuple[int, int]:
     except (OSError, struct.error, AttributeError):
         return 0, 0
     return received, sent
+
+
+def since_last_receive_s(sock: Any) -> float:
+    """A lower bound for the time since data last reached a TCP socket; 0 for other sockets and without TCP_INFO."""
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
+        since_ms: int = struct.unpack_from("I", info, _TCP_INFO_LAST_DATA_RECV)[0]
+    except (OSError, struct.error, AttributeError):
+        return 0.0
+    return max(0, since_ms - _JIFFY_MS_MAX) / 1000  # the kernel counts in jiffies
 
 
 def has_listener(port: int) -> bool:

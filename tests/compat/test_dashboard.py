@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -145,6 +146,7 @@ def test_a_browser_renders_the_page_and_executes_no_user_content(
     page = rendered(site.port, tmp_path)
     assert '<section hidden=""><h2>Cross-shard transactions</h2>' in page
     assert "<th>of lookups</th>" in page
+    assert re.findall(r"<h2>(.*?)</h2><div class=.value", page)[:2] == ["Read latency", "Write latency"]
     assert '<section hidden=""><h2>Search indexes</h2>' in page
     assert "1 node, 1 shard, healthy" in page
     assert "&lt;img src=x onerror=" in page

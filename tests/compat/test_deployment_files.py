@@ -314,6 +314,8 @@ def test_the_dashboard_shows_one_cluster_at_a_time(tmp_path: Path) -> None:
     queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", [])]
     for metric, labels in re.findall(r"\b(up\b|respkv_\w+|process_\w+)(\{.*?\})?", " ".join(queries)):
         assert 'namespace="$namespace", service="$service"' in labels, metric
+    assert set(re.findall(r"\[(.*?)\]", " ".join(queries))) == {"$__rate_interval"}  # it spans several scrapes
+    queries = [query.replace("$__rate_interval", "4m") for query in queries]
     records = [{"record": f"query{number}", "expr": query} for number, query in enumerate(queries)]
     (tmp_path / "rules.yml").write_text(json.dumps({"groups": [{"name": "dashboard", "rules": records}]}))
     done = run_tool("promtool", "check", "rules", tmp_path / "rules.yml")

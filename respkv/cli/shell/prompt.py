@@ -29,7 +29,8 @@ class _LineEditor:
     """GNU readline, with a history file that only its owner can read. Without that module, lines are read plainly."""
 
     def __init__(self) -> None:
-        self._file = Path(os.environ.get(HISTORY_VARIABLE) or os.path.expanduser("~/.respkv_history"))
+        default = os.path.expanduser("~/.respkv_history")  # noqa: PTH111 - `Path` raises for a user without a home
+        self._file = Path(os.environ.get(HISTORY_VARIABLE) or default)
         try:
             import readline
         except ImportError:

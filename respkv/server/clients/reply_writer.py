@@ -43,6 +43,7 @@ class ReplyWriter:
         output_bytes_max: the hard limit of `client-output-buffer-limit normal`; 0 means no limit.
         short_doubles: replies must be encoded with short doubles (`respkv.doubles`).
         memory: limits the total size of the replies that have not been sent to their clients.
+        watchers: each is called whenever `queued` has been written, until it returns true.
     """
 
     def __init__(self, stats: WriteCounter, wake: Callable[[], None]) -> None:
@@ -50,6 +51,7 @@ class ReplyWriter:
         self.output_bytes_max = 0
         self.short_doubles = False
         self.memory = ReplyMemory()
+        self.watchers: list[Callable[[], bool]] = []
         self.wake = wake
         self._stats = stats
         self._to_flush: list[Recipient] = []
@@ -111,6 +113,8 @@ class ReplyWriter:
                     sent = 0
             if sent < len(data):
                 connection.send(data[sent:])
+        if self.watchers:
+            self.watchers = [watcher for watcher in self.watchers if not watcher()]
 
     def send_chunks(self, connection: Recipient, chunks: list[bytes]) -> None:
         """Writes a large reply immediately, after everything in `queued`."""

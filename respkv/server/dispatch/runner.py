@@ -76,6 +76,7 @@ class CommandRunner:
         self._timekeeper = timekeeper
         self._now = timekeeper.clock.now
         self._stats = timekeeper.stats
+        self._latency = timekeeper.requests
         self._on_fault = on_fault
 
     def count_error(self, args: Sequence[bytes], error: RespError) -> None:
@@ -133,8 +134,9 @@ class CommandRunner:
 
         Replies are only queued, so the caller must ensure that they are sent afterwards.
         """
-        lookup, parked = self._batched.unpipelined.get, self._batched.parked
+        parked = self._batched.parked
         if arrived := self.arrived[:ARRIVALS_MAX]:
+            lookup = self._batched.unpipelined.get
             del self.arrived[:ARRIVALS_MAX]
             began_at = self._now()  # no shard changes its state during this pass, so all reads are as of this time
             readers: list[Connection] = []
@@ -145,8 +147,11 @@ class CommandRunner:
             keep_order = False  # a write must not overtake a blocking XREAD that arrived before it
             for connection in arrived:
                 chunk, connection.chunk = connection.chunk, b""
-                is_idle = connection.batchable and not (connection.flow.reasons or connection.reply_queue)
-                is_idle = is_idle and connection.parser.at_boundary
+                is_idle = (
+                    connection.batchable
+                    and not (connection.flow.reasons or connection.reply_queue)
+                    and connection.parser.at_boundary
+                )
                 try:
                     parsed = connection.parse(chunk)
                 except Exception as error:  # noqa: BLE001 - a bug must only affect this client
@@ -173,7 +178,12 @@ class CommandRunner:
                 self._run_unpipelined_writes(writes, began_at)
             for connection, parsed, size in others:  # in order of arrival: a PUBLISH must not overtake a SUBSCRIBE
                 self._submit(connection, parsed, size)
-            self._stats.batched_s += self._now() - began_at
+            stats = self._stats
+            stats.batched_s += self._now() - began_at
+            if stats.reads > self._latency.due:
+                single = [*zip(readers, resolved, reads, strict=True), *writes, *parked.reads_of(arrived)]
+                requests = [(connection, [args]) for connection, _, args in single] + [each[:2] for each in others]
+                self._latency.sample(requests, began_at)
         if parked.due:
             self._run_parked()
 

@@ -38,11 +38,22 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     register_resource_metrics(metrics, sources)
     register_shortage_gauges(metrics, sources)
     register_cold_read_metrics(metrics, sources.fetch_pool)
+    sources.request_latency.register(metrics)
     sources.overload.register(metrics)
     CROSS_SHARD_COUNTERS.register(metrics, sources.cross_shard)
     MIGRATION_COUNTERS.register(metrics, sources.migration)
     for name, about, read in _SHARD:
         metrics.register(name, about, _by_shard(sources, read), labels=("shard",))
+    metrics.register(
+        "follower_round_trip_seconds",
+        "On a leader, the moving average of the time until a follower acknowledges a message.",
+        lambda: {
+            (str(replica.shard.id), follower): seconds
+            for replica in list(sources.replicas)
+            for follower, seconds in replica.group.replicator.round_trips_s().items()
+        },
+        labels=("shard", "follower"),
+    )
     metrics.register_gauges(sources.changes.status, MEMBERSHIP_GAUGES)
     metrics.register_gauges(sources.archivers.status, BACKUP_GAUGES)
     metrics.register_gauges(lambda: sources.process.certificates, CERTIFICATE_GAUGES)

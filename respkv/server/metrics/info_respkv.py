@@ -129,6 +129,7 @@ def respkv(sources: MetricSources) -> Fields:
         "overridden_credentials": "+".join(sources.access.overridden()),
         "ready": int(problem is None),
         "not_ready_reason": problem or "",
+        **sources.request_latency.info_fields(),
         **sources.overload.info_fields(),
         **cold_read_fields(sources.fetch_pool, sum(sources.lookups)),
         **cross_shard_fields(sources.cross_shard, sources.stats.commands),

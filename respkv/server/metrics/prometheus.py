@@ -71,12 +71,17 @@ class Metrics(Collector):
 
         self._read.append(collect)
 
-    def register_histogram(self, name: str, about: str, histogram: Histogram) -> None:
-        """Adds the histogram `respkv_<name>`, whose values are durations in seconds."""
+    def register_histogram(
+        self, name: str, about: str, histogram: Histogram | Mapping[str, Histogram], label: str = ""
+    ) -> None:
+        """Adds the histogram `respkv_<name>` of durations in seconds, or one for each value of `label`."""
+        by_label = histogram if isinstance(histogram, Mapping) else {"": histogram}
 
         def collect() -> list[Metric]:
-            buckets, sum_seconds = histogram.buckets(), histogram.sum_seconds
-            return [HistogramMetricFamily(f"respkv_{name}", about, buckets=buckets, sum_value=sum_seconds)]
+            family = HistogramMetricFamily(f"respkv_{name}", about, labels=[label] if label else [])
+            for value, each in by_label.items():
+                family.add_metric([value] if label else [], each.buckets(), each.sum_seconds)
+            return [family]
 
         self._read.append(collect)
 

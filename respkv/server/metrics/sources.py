@@ -26,6 +26,7 @@ from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.pause import Pause
 from respkv.server.metrics.overload import OverloadMonitor
 from respkv.server.metrics.readiness import Readiness
+from respkv.server.metrics.request_latency import RequestLatency
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.traffic import Traffic
 from respkv.server.routing import SlotRouter
@@ -61,6 +62,7 @@ class MetricSources:
     readiness: Readiness
     replicas: LocalReplicas
     reported_version: ReportedVersion
+    request_latency: RequestLatency
     router: SlotRouter
     stats: Stats
     tracking: Tracking
@@ -84,6 +86,8 @@ class MetricSources:
         self.migration.reset()
         self.evictor.reset_stats()
         self.overload.reset_stats()
+        for histogram in self.request_latency.histograms.values():
+            histogram.reset()
         self.fetch_pool.latency.reset()
         self.fetch_pool.blocking_reads = 0
         self.clients.reply_memory.evicted = 0

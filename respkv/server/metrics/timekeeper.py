@@ -26,6 +26,7 @@ from respkv.keyspace.system import client_key
 from respkv.reply import RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.metrics.latency import LatencyMonitor
+from respkv.server.metrics.request_latency import RequestLatency
 from respkv.server.metrics.slowlog import ARGUMENTS_MAX, Slowlog, with_original_name
 from respkv.server.metrics.stats import Stats
 from respkv.server.session.session import command_name
@@ -57,6 +58,7 @@ class Timekeeper:
         self.clock = clock
         self.slowlog = Slowlog(0, clock)
         self.latency = LatencyMonitor(clock)
+        self.requests = RequestLatency(stats, clock)
         self.exact = False
         self.slow_s = 0.0
         self.running: Spec | None = None  # the admitted command that the general route is executing

@@ -43,6 +43,9 @@ class ParkedReads:
         fetch.then(partial(self.due.append, connection))
         return True
 
+    def reads_of(self, connections: list[Connection]) -> list[UnpipelinedRead]:
+        return [self._reads[connection] for connection in connections if connection.is_parked]
+
     def take_due(self) -> list[UnpipelinedRead]:
         reads = [self._reads.pop(connection) for connection in self.due if connection in self._reads]
         self.due.clear()

@@ -1,0 +1,100 @@
+"""The request latency that a node reports is the one that its clients measure."""
+
+from __future__ import annotations
+
+from statistics import median
+
+import pytest
+
+from respkv.server.metrics.request_latency import RECENT_S
+from tests.sim.cluster import Sim
+
+SYNC_S = 0.03
+
+
+def reported_s(sim, name, kind, percentile="p50"):
+    return int(sim.info(name, "respkv")[f"{kind}_latency_{percentile}_usec"]) / 1e6
+
+
+def timed(sim, client, *commands):
+    began_at = sim.world.now
+    client.pipeline(*commands)
+    return sim.world.now - began_at
+
+
+@pytest.mark.parametrize("through", ["a", "b"], ids=["leader", "follower"])
+@pytest.mark.parametrize(
+    "write",
+    [["SET k v"], ["INCR n"], ["MULTI", "INCR n", "EXEC"], ["EVAL return(redis.call('incr','n')) 0"]],
+    ids=["SET", "INCR", "transaction", "script"],
+)
+def test_the_median_is_that_of_the_clients_clock_with_a_slow_sync(through, write):
+    with Sim(follow_clients=False) as sim:
+        for name in "abc":
+            sim.slow_disk(name, SYNC_S)
+        client = sim.connect(through)
+        writes, reads = zip(
+            *[(timed(sim, client, *write), timed(sim, client, "GET k")) for _ in range(15)], strict=True
+        )
+        assert median(writes) >= SYNC_S
+        assert reported_s(sim, through, "write") == pytest.approx(median(writes), rel=0.12)
+        assert 0 < reported_s(sim, through, "read") == pytest.approx(median(reads), abs=0.001)
+        assert reported_s(sim, "c", "write") == 0
+
+
+def test_a_client_that_always_has_commands_in_flight_is_measured_per_command():
+    with Sim() as sim:
+        for name in "abc":
+            sim.slow_disk(name, SYNC_S)
+        client = sim.connect("b")
+        for _ in range(100):
+            client.send("INCR n")
+            sim.run(SYNC_S / 3)
+        assert SYNC_S <= reported_s(sim, "b", "write") <= reported_s(sim, "b", "write", "p99") < 4 * SYNC_S
+
+
+@pytest.mark.parametrize("blocking", ["BLPOP absent 0.3", "XREAD BLOCK 300 STREAMS absent 0", "WAIT 5 300"])
+def test_the_time_for_which_a_client_asks_to_block_is_left_out(blocking):
+    with Sim() as sim:
+        client = sim.connect("b")
+        for _ in range(4):
+            assert timed(sim, client, "SET k v", blocking, "GET k", "SET k v") > 0.29
+            client.send(blocking)
+            sim.run(0.05)
+            client.send("GET k")
+            client.replies(2)
+        assert max(reported_s(sim, "b", kind, "p99") for kind in ("read", "write")) < 0.1
+
+
+def test_a_failover_shows_until_it_is_no_longer_recent():
+    with Sim() as sim:
+        client = sim.connect("b")
+        sim.kill("a")
+        sim.run(0.1)
+        took_s = timed(sim, client, "INCR n")
+        assert reported_s(sim, "b", "write", "p99") == pytest.approx(took_s, rel=0.1)
+        sim.run(RECENT_S + 0.1)
+        assert sim.info("b", "respkv")["write_latency_counts"] == ""
+
+
+def test_a_sample_counts_for_the_requests_that_it_stands_for():
+    with Sim(nodes=1) as sim:
+        clients = [sim.connect("a") for _ in range(10)]
+        for _ in range(100):
+            for client in clients:
+                client.send("GET k")
+            sim.run(0.005)
+        counts = [int(part.split("=")[1]) for part in sim.info("a", "respkv")["read_latency_counts"].split(",")]
+        assert 800 < sum(counts) < 1200
+
+
+def test_the_round_trip_tells_a_slow_follower_from_a_fast_one():
+    with Sim() as sim:
+        sim.slow_disk("c", 0.01)
+        client = sim.connect("a")
+        for _ in range(40):
+            client("INCR n")
+            sim.run(0.012)
+        round_trips_s = sim.replica("a").group.replicator.round_trips_s()
+        assert 0 < round_trips_s["b"] < round_trips_s["c"] - 0.003 < 0.02
+        assert sim.replica("b").group.replicator.round_trips_s() == {}
