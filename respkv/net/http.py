@@ -1,7 +1,7 @@
-"""A threaded WSGI server that limits its connections and looks up no names.
+"""A threaded WSGI server that listens on several sockets, limits its connections and looks up no names.
 
-Python's HTTP server looks up its own name when it binds, which blocks for as long as a name server is silent. It also
-keeps a thread and a descriptor for every idle connection, without a limit.
+Python's HTTP server has one socket, and looks up its own name when it binds, which blocks for as long as a name server
+is silent. It also keeps a thread and a descriptor for every idle connection, without a limit.
 
 A connection is *idle* while the server waits for its request, or for the client to read the response. It is closed
 after `IDLE_S`, or after `IDLE_WHEN_FULL_S` if a new connection needs its place.
@@ -9,21 +9,23 @@ after `IDLE_S`, or after `IDLE_WHEN_FULL_S` if a new connection needs its place.
 
 from __future__ import annotations
 
+import random
+import selectors
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from socketserver import TCPServer, ThreadingMixIn
+from socketserver import BaseServer, ThreadingMixIn
 from typing import TYPE_CHECKING, Any, Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
-from respkv.net import resolver
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
+BACKLOG: Final = 511
 IDLE_S: Final = 30.0
 IDLE_WHEN_FULL_S: Final = 0.05
 _POLL_S: Final = 0.01
@@ -39,36 +41,44 @@ class _Handler(WSGIRequestHandler):
 
 
 class HttpServer(ThreadingMixIn, WSGIServer):
-    """Listens on the IP address `address` once it is created. Raises OSError.
+    """Accepts connections on the listening `sockets`, which `server_close` closes.
 
     `connections_max` returns the current limit, and is called from the server's thread.
     """
 
     daemon_threads = True
-    request_queue_size = 511
 
     def __init__(
         self,
-        address: str,
-        port: int,
+        sockets: Sequence[socket.socket],
         app: WSGIApplication,
         connections_max: Callable[[], int],
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
-        self.address_family = resolver.family_of(address)
+        self._sockets = sockets
+        self._selector = selectors.DefaultSelector()
+        for each in sockets:
+            self._selector.register(each, selectors.EVENT_READ, each)
         self._app = app
         self._connections_max = connections_max
         self._now = clock.now
         self._changed = threading.Condition()  # guards the next two
         self._open_count = 0
         self._idle_since: dict[socket.socket, float] = {}  # oldest first
-        super().__init__(resolver.socket_address(address, port), _Handler)
+        BaseServer.__init__(self, sockets[0].getsockname(), _Handler)  # a subclass would open a socket
+        self.server_name, self.server_port = sockets[0].getsockname()[:2]
+        self.setup_environ()
         self.set_app(self._run_app)
 
-    def server_bind(self) -> None:
-        TCPServer.server_bind(self)
-        self.server_name, self.server_port = self.socket.getsockname()[:2]
-        self.setup_environ()
+    def fileno(self) -> int:
+        """The descriptor that `serve_forever` waits for. It is readable whenever one of the sockets is."""
+        descriptor: int = self._selector.fileno()  # type: ignore[attr-defined]  # epoll and kqueue have one
+        return descriptor
+
+    def server_close(self) -> None:
+        self._selector.close()
+        for each in self._sockets:
+            each.close()
 
     def get_request(self) -> tuple[socket.socket, Any]:
         """Accepts a connection if there is room for it. Otherwise raises OSError, and `serve_forever` tries again."""
@@ -77,7 +87,9 @@ class HttpServer(ThreadingMixIn, WSGIServer):
                 self._close_idle(IDLE_WHEN_FULL_S, surplus)
                 if not self._changed.wait_for(lambda: self._open_count < self._connections_max(), _POLL_S):
                     raise BlockingIOError
-        connection, address = self.socket.accept()
+        if not (ready := self._selector.select(0)):
+            raise BlockingIOError
+        connection, address = random.choice(ready)[0].data.accept()  # so that a busy socket starves no other
         with self._changed:
             self._open_count += 1
             self._idle_since[connection] = self._now()

@@ -69,12 +69,10 @@ async def open_each(
     port: int,
     option: str,
     open_at: Callable[[str], Awaitable[Opened]],
-    *,
-    first: bool = False,
 ) -> list[Opened]:
     """Calls `open_at` with each IP address that `addresses` resolve to, and returns the results.
 
-    With `first`, it stops at the first success. `option` names the option that sets `port`, for error messages.
+    `option` names the option that sets `port`, for error messages.
 
     An address with the prefix `-` is skipped if it is unavailable. Raises ConfigError if any other bind fails, or if no
     address is available.
@@ -83,18 +81,16 @@ async def open_each(
     for address in addresses:
         host = address.removeprefix("-")
         try:
-            found += await _bind_host(host, port, open_at, first=first)
+            found += await _bind_host(host, port, open_at)
         except OSError as error:
             if host == address or error.errno != errno.EADDRNOTAVAIL:
                 raise _cannot_bind(option, host, port, error) from None
-        if found and first:
-            break
     if not found:
         raise no_address_error(addresses)
     return found
 
 
-async def _bind_host(host: str, port: int, open_at: Callable[[str], Awaitable[Opened]], *, first: bool) -> list[Opened]:
+async def _bind_host(host: str, port: int, open_at: Callable[[str], Awaitable[Opened]]) -> list[Opened]:
     """Binds those IP addresses of `host` that this machine has. Raises OSError, also if it has none of them."""
     found, missing = [], []
     for address in await resolver.to_bind(host):
@@ -104,8 +100,6 @@ async def _bind_host(host: str, port: int, open_at: Callable[[str], Awaitable[Op
             if error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}:
                 raise
             missing.append(error)
-        if found and first:
-            break
     if not found:
         raise missing[0]
     return found

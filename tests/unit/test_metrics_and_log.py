@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import socket
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -38,6 +39,22 @@ def test_metrics_are_read_at_scrape_time() -> None:
     assert 'respkv_fsync_seconds_bucket{le="0.0016"} 1.0' in lines
     assert 'respkv_fsync_seconds_bucket{le="+Inf"} 2.0' in lines
     assert "respkv_fsync_seconds_count 2.0" in lines
+
+
+@pytest.mark.parametrize("addresses", [["127.0.0.1", "-::1", "-192.0.2.1"], ["0.0.0.0", "-::"], ["::"]])
+def test_metrics_are_served_on_every_address(addresses: list[str]) -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("no IPv6 on loopback")
+    port = free_ports(1)
+    stop = asyncio.run(serve(Metrics().application(), port, addresses))
+    try:
+        for host in ("[::1]", "127.0.0.1"):
+            with urlopen(f"http://{host}:{port}/metrics") as response:
+                assert response.status == 200
+    finally:
+        stop()
 
 
 def test_histogram_upper_bounds_are_inclusive() -> None:

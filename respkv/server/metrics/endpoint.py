@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from respkv import errors
@@ -57,10 +57,7 @@ class Endpoint:
 
     async def open(self, config: Config) -> Callable[[], None]:
         """Starts the server, and returns the function that stops it. Raises ConfigError."""
-        with ExitStack() as stops:
-            for addresses in (config.bind_addresses, *([address] for address in config.routed_addresses)):
-                stops.callback(await serve(self._respond, config.metrics_port, addresses, self._limit))
-            return stops.pop_all().close
+        return await serve(self._respond, config.metrics_port, config.bind_addresses, self._limit)
 
     def _respond(self, environ: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
         return self._app(environ, start)

@@ -17,8 +17,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from respkv.histogram import Histogram
-from respkv.net.http import HttpServer
-from respkv.net.listener import open_each
+from respkv.net.handshakes import bind
+from respkv.net.http import BACKLOG, HttpServer
 from respkv.net.pending import PENDING_MAX
 
 if TYPE_CHECKING:
@@ -100,15 +100,13 @@ class Metrics(Collector):
 async def serve(
     app: WSGIApplication, port: int, addresses: Sequence[str], connections_max: Callable[[], int] = lambda: PENDING_MAX
 ) -> Callable[[], None]:
-    """Serves `app` from a thread on the first of `addresses`, and returns the function that stops it.
+    """Serves `app` from a thread on all of `addresses`, and returns the function that stops it.
 
     Raises ConfigError if the port cannot be opened.
     """
-
-    async def open_at(address: str) -> HttpServer:
-        return HttpServer(address, port, app, connections_max)
-
-    [server] = await open_each(addresses, port, "metrics-port", open_at, first=True)
+    if [address.removeprefix("-") for address in addresses] == ["::"]:  # releases up to 0.7.0 served IPv4 there too
+        addresses = [*addresses, "0.0.0.0"]  # noqa: S104 - see above
+    server = HttpServer(await bind(addresses, port, BACKLOG, option="metrics-port"), app, connections_max)
     thread = Thread(target=server.serve_forever, name="metrics", daemon=True)
     thread.start()
 

@@ -23,7 +23,9 @@ class Site:
         self.time = ManualTime()
         self.has_begun, self.may_respond = threading.Event(), threading.Event()
         self._stack = stack
-        self._server = stack.enter_context(HttpServer(HOST, 0, self._app, lambda: 2, self.time.clock))
+        self._server = stack.enter_context(
+            HttpServer([socket.create_server((HOST, 0))], self._app, lambda: 2, self.time.clock)
+        )
         threading.Thread(target=self._server.serve_forever, args=(0.01,), daemon=True).start()
         stack.callback(self._server.shutdown)
 
