@@ -209,6 +209,14 @@ groups:
           summary: The {{ $labels.role }} certificate of {{ $labels.instance }} has {{ $value | humanizeDuration }} left.
           runbook_url: docs/security.md#rotate-certificates
 
+      - alert: RespkvCertificateRejected
+        expr: respkv_tls_reload_failed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejects its new TLS files, and may not start with them."
+          runbook_url: docs/security.md#rotate-certificates
+
       - alert: RespkvUpgradeUnfinished
         expr: max by (job, namespace, service) (respkv_cluster_upgrade_due) == 1
         for: 7d

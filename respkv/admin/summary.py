@@ -59,6 +59,7 @@ class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):
     not_ready: str | None
     degraded: str | None
     disk_free_bytes: int | None
+    release: str | None
 
 
 class ReplicaSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -313,6 +314,7 @@ def _node(node: NodeStatus, newest: ClusterStatus | None, views: Sequence[Cluste
         not_ready=node.not_ready or None,
         degraded=node.degraded or None,
         disk_free_bytes=node.disk_free_bytes,
+        release=node.info.get("respkv_version"),
     )
 
 

@@ -25,7 +25,8 @@ from urllib.parse import parse_qsl, urlencode
 
 from respkv.config import Config
 from respkv.config.secret_file import password_from_environment
-from respkv.net.tls_files import Stamp, reload_problem, stamp_of
+from respkv.net.tls_files import Stamp, pem_problem, reload_problem, stamp_of
+from respkv.net.validity import order_problem
 
 VARIABLE_PREFIX: Final = "RESPKVCLI_"
 FLAGS: Final = ("cert", "key", "cacert", "sni")
@@ -93,10 +94,11 @@ class TlsOptions:
     def context(self) -> ssl.SSLContext:
         """Returns a context that verifies certificates and host names. Raises TlsOptionError.
 
-        It omits the strict RFC 5280 checks, which CA certificates made with `openssl req -x509` fail.
+        It omits the strict RFC 5280 checks, which CA certificates made with `openssl req -x509` fail. As a node does,
+        it trusts an intermediate CA without its root.
         """
         context = self._trusting_context()
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
         if self.cert:
             self._load_certificate(context)
         elif self.key:
@@ -120,11 +122,13 @@ class TlsOptions:
 
     def _load_certificate(self, context: ssl.SSLContext) -> None:
         key = self.key or self.cert
-        _read_pem("cert", self.cert, "CERTIFICATE")
+        chain = _read_pem("cert", self.cert, "CERTIFICATE")
         is_encrypted = b"ENCRYPTED" in _read_pem("key", key, "PRIVATE KEY")
         try:
             context.load_cert_chain(self.cert, key, os.fsencode(self.key_pass))
         except ssl.SSLError as error:
+            if problem := order_problem(chain):
+                raise TlsOptionError("cert", f"{self.cert} {problem}") from None
             if error.reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
                 raise TlsOptionError("key", f"{key} is not the key of the certificate {self.cert}") from None
             if is_encrypted:
@@ -187,8 +191,8 @@ def _read_pem(option: str, file: str, kind: str) -> bytes:
         data = Path(file).read_bytes()
     except OSError as error:
         raise TlsOptionError(option, f"{file}: {error.strerror}") from None
-    if f"{kind}-----".encode() not in data:
-        raise TlsOptionError(option, f"{file} contains no PEM {kind.lower()}")
+    if problem := pem_problem(data, kind):
+        raise TlsOptionError(option, f"{file} {problem}")
     return data
 
 

@@ -56,6 +56,15 @@ def describe_cluster(version: int, *, is_upgrade_due: bool) -> str:
     return f"cluster version {version}{due}"
 
 
+def describe_releases(releases: Iterable[tuple[str, str | None]]) -> list[str]:
+    """Returns one line for each release that the nodes, given with theirs, run."""
+    nodes: dict[str, list[str]] = {}
+    for node, release in releases:
+        if release is not None:
+            nodes.setdefault(release, []).append(node)
+    return [f"respkv {release} on {', '.join(names)}" for release, names in nodes.items()]
+
+
 def describe_downtime(since: float) -> str:
     return f"down since {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(since))}"
 
@@ -67,6 +76,7 @@ def describe_free_space(free_bytes: int | None) -> str:
 def _show(nodes: list[NodeStatus], summary: Summary) -> None:
     out, cluster, change = console(), summary.cluster, summary.change
     out.print(_nodes_table(nodes, summary.nodes))
+    say(*describe_releases((each.node, each.release) for each in summary.nodes))
     for node in nodes:
         if problem := node.reason or node.not_ready:
             say(f"{node.node}: {problem}")

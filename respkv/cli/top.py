@@ -28,6 +28,7 @@ from respkv.cli.status import (
     describe_cluster,
     describe_downtime,
     describe_free_space,
+    describe_releases,
     has_zones,
     human_bytes,
 )
@@ -177,8 +178,8 @@ def _table(title: str, *columns: str) -> Table:
 
 
 def _notices(now: dict[str, Any]) -> list[Text]:
-    """Returns the lines above the tables: the cluster version, the backup, any change, errors and warnings."""
-    lines = []
+    """Returns the lines above the tables: releases, the cluster version, the backup, any change, errors, warnings."""
+    lines = [cell(line, "dim") for line in describe_releases((node["node"], node["release"]) for node in now["nodes"])]
     if cluster := now["cluster"]:
         version = describe_cluster(cluster["version"], is_upgrade_due=cluster["upgrade_due"])
         lines.append(cell(message(version), "yellow" if cluster["upgrade_due"] else "dim"))

@@ -74,6 +74,7 @@ class Live:
     def __init__(self, config: Config) -> None:
         self.config = config
         self.changed: set[str] = set()  # the fields of `Config` that have changed since startup
+        self.last_set: frozenset[str] = frozenset()  # for guards: the fields of the last `set`, changed or not
         self._remembered: dict[str, str] = {}
         self._watchers: list[Callable[[Config], None]] = []
         self._guards: list[Callable[[Config], None]] = []
@@ -114,7 +115,7 @@ class Live:
                 remembered[ALIASES.get(name, name)] = as_text(value)
             else:
                 changes[parameter.field] = value
-        config = dataclasses.replace(self.config, **changes)
+        config, self.last_set = dataclasses.replace(self.config, **changes), frozenset(changes)
         for check in self._guards:
             check(config)
         self.changed |= {field for field in changes if getattr(config, field) != getattr(self.config, field)}

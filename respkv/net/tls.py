@@ -20,7 +20,6 @@ needs both extended key usages, or none.
 
 from __future__ import annotations
 
-import re
 import ssl
 import time
 from collections.abc import Callable
@@ -29,8 +28,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from respkv.config import Config, ConfigError
-from respkv.net.tls_files import Stamp, files_at, reload_problem, stamp_of
-from respkv.net.validity import Validity, validity_by_role
+from respkv.net.tls_files import Stamp, files_at, pem_problem, reload_problem, stamp_of
+from respkv.net.validity import Validity, order_problem, validity_by_role
 
 _VERSIONS: Final = {
     "tlsv1.2": ssl.TLSVersion.TLSv1_2,
@@ -189,8 +188,10 @@ def _load_chain(context: ssl.SSLContext, certificate: Path, key: Path | None, pa
     try:
         context.load_cert_chain(certificate, key, password)
     except ssl.SSLError:  # OpenSSL does not report which file is at fault
-        _check_pem("tls-cert-file", certificate, b"CERTIFICATE")
-        _check_pem("tls-key-file", key or certificate, b"PRIVATE KEY")
+        _check_pem("tls-cert-file", certificate, "CERTIFICATE")
+        _check_pem("tls-key-file", key or certificate, "PRIVATE KEY")
+        if problem := order_problem(certificate.read_bytes()):
+            raise ConfigError("tls-cert-file", f"{certificate} cannot be used: it {problem}") from None
         raise
 
 
@@ -201,7 +202,17 @@ def _trust(context: ssl.SSLContext, config: Config) -> None:
     _check_readable("tls-ca-cert-file", file)
     if directory is not None and not directory.is_dir():
         raise ConfigError("tls-ca-cert-dir", f"{directory}: no such directory")
-    _load("tls-ca-cert-file", file or directory, lambda: context.load_verify_locations(file, directory))
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is trusted without its root
+
+    def load_authorities() -> None:
+        try:
+            context.load_verify_locations(file, directory)
+        except ssl.SSLError:
+            if file is not None:
+                _check_pem("tls-ca-cert-file", file, "CERTIFICATE")
+            raise
+
+    _load("tls-ca-cert-file", file or directory, load_authorities)
 
 
 def _check_readable(option: str, file: Path | None) -> None:
@@ -212,9 +223,9 @@ def _check_readable(option: str, file: Path | None) -> None:
         raise ConfigError(option, f"{file}: {error.strerror}") from None
 
 
-def _check_pem(option: str, file: Path, kind: bytes) -> None:
-    if re.search(rb"-----BEGIN [A-Z0-9 ]*%b-----\r?\n" % kind, file.read_bytes()) is None:
-        raise ConfigError(option, f"{file} cannot be used: it contains no PEM {kind.decode().lower()} (-----BEGIN ...)")
+def _check_pem(option: str, file: Path, kind: str) -> None:
+    if problem := pem_problem(file.read_bytes(), kind):
+        raise ConfigError(option, f"{file} cannot be used: it {problem}")
 
 
 def _load(option: str, value: object, load: Callable[[], object]) -> None:

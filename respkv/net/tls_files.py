@@ -1,7 +1,8 @@
-"""Detects changed and half-written certificate and key files, for the reloads of nodes and tools."""
+"""Detects changed, half-written and unusable certificate and key files, for nodes and tools."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -41,5 +42,15 @@ def reload_problem(path: Path) -> str:
         return f"{path}: {error.strerror}"
     last_line = data.rpartition(b"\n")[2]
     if data.rfind(b"-----BEGIN ") > data.rfind(b"-----END ") or b"-----BEGIN".startswith(last_line):
-        return f"{path} is incomplete"
+        return f"{path} is {'incomplete' if data else 'empty'}"
     return ""
+
+
+def pem_problem(data: bytes, kind: str) -> str:
+    """Returns why a file's `data` has no PEM block of this `kind`, as in "is empty", or "" if it has one."""
+    if re.search(rb"-----BEGIN [A-Z0-9 ]*%b-----\r?\n" % kind.encode(), data):
+        return ""
+    if data.startswith((b"\x30\x81", b"\x30\x82")):
+        tool = "x509" if kind == "CERTIFICATE" else "pkey"
+        return f"is in DER format, not PEM; convert it with `openssl {tool} -inform der -in FILE`"
+    return f"contains no PEM {kind.lower()} (-----BEGIN ...)" if data.strip() else "is empty"

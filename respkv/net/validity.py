@@ -1,4 +1,4 @@
-"""Reads the validity periods of X.509 certificates (RFC 5280), which `ssl` does not reveal for a context's own chain.
+"""Reads the validity and issuers of X.509 certificates (RFC 5280), which `ssl` does not reveal for its own chain.
 
 The results must not establish trust: no signature is verified.
 """
@@ -46,6 +46,14 @@ def validity_by_role(chain_pem: bytes, trusted_pem: bytes) -> dict[str, Validity
     if authorities := path[1:] + sorted(trusted, key=_expiry)[-1:]:
         found["ca"] = min(authorities, key=_expiry).validity
     return found
+
+
+def order_problem(chain_pem: bytes) -> str:
+    """Returns why a chain is out of order, or "". OpenSSL only finds that the key is not the first certificate's."""
+    first, *rest = _parse_all(chain_pem) or [None]
+    if first is not None and any(first.subject == each.issuer != each.subject for each in rest):
+        return "starts with a CA; put the certificate of the key first, and then each issuer"
+    return ""
 
 
 def _expiry(certificate: _Certificate) -> int:

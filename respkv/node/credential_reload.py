@@ -31,6 +31,7 @@ T = TypeVar("T")
 
 POLL_S: Final = 0.5
 HUNG_S: Final = 10.0
+_PATH_FIELDS: Final = frozenset(("tls_cert_file", "tls_key_file", "tls_ca_cert_file", "tls_ca_cert_dir"))
 
 
 class Reloader(ABC):
@@ -131,7 +132,7 @@ class CertificateReloader(Reloader):
         super().__init__(live, "tls-cert-file")
         self.contexts = tls.load(live.config)
         self._warn_if_invalid()
-        self._staged = self.contexts  # loaded for a CONFIG SET, which another guard may still reject
+        self._staged: tls.Contexts | None = None  # loaded for a CONFIG SET, which another guard may still reject
         self._use = use
         self._last_stamp = self.contexts.stamp
         self._is_forced = False
@@ -148,13 +149,20 @@ class CertificateReloader(Reloader):
         self._wake.set()
 
     def _check_config(self, config: Config) -> None:
-        """Loads the files on the event loop, because CONFIG SET must reply whether they are usable."""
+        """Loads the files on the event loop, because CONFIG SET must reply whether they are usable.
+
+        As in Redis, setting a path to its current value reloads them, which renewal hooks rely on.
+        """
+        self._staged = None
         if tls.options_of(config) != self.contexts.options:
             self._staged = tls.load(config)
+        elif self._live.last_set & _PATH_FIELDS:
+            self._staged = tls.reload(config)
 
     def _on_config_change(self, config: Config) -> None:
-        if tls.options_of(config) != self.contexts.options:
-            self._install(self._staged)
+        staged, self._staged = self._staged, None
+        if staged is not None and staged.options == tls.options_of(config):
+            self._install(staged)
 
     async def _reload(self) -> None:
         config, old = self._live.config, self.contexts
@@ -173,7 +181,7 @@ class CertificateReloader(Reloader):
             self._install(new)
 
     def _install(self, contexts: tls.Contexts) -> None:
-        self.contexts = contexts
+        self.contexts, self._problem = contexts, ""
         self._use(contexts)
         if tls.is_used(self._live.config):
             log.info("certificates_renewed")

@@ -87,3 +87,4 @@ def test_a_standby_follows_through_a_ca_rotation(tmp_path: Path, capsys: pytest.
         own.write_text("not a certificate")
         own = tool  # `status` still needs a usable one
         wait_until(lambda: "n1 has rejected its new TLS files" in status(), "the status has a warning")
+        assert scrape(int(source.options["METRICS_PORT"]))["respkv_tls_reload_failed"] == 1

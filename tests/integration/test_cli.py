@@ -139,6 +139,16 @@ def test_status_fails_when_a_node_responds_but_is_partitioned(
     assert '"not_ready": "cut off"' in capsys.readouterr().out
 
 
+def test_status_shows_the_release_of_each_node(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    releases = {"n1": "0.8.0", "n2": "0.7.0", "n3": "0.8.0"}
+    nodes = [NodeStatus(f"{name}:1", name, info={"respkv_version": each}) for name, each in releases.items()]
+    monkeypatch.setattr(status, "gather", lambda _first: [*nodes, NodeStatus("n4:1", "n4", "cannot connect")])
+    main(["status"])
+    assert "\nrespkv 0.8.0 on n1, n3\nrespkv 0.7.0 on n2\nn4: " in capsys.readouterr().out
+
+
 def test_status_shows_full_addresses_and_the_state_of_unreachable_nodes(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

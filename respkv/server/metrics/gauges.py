@@ -17,6 +17,7 @@ from respkv.server.metrics.resources import register_resource_metrics
 from respkv.server.metrics.shortages import register_shortage_gauges, rejecting_resources
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
+from respkv.version import __version__
 
 
 def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
@@ -25,6 +26,7 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     `sources` holds the node's components. `fsync_seconds` has the durations of the syncs of the journal.
     """
     metrics, stats = Metrics(), sources.stats
+    metrics.register("build_info", "1, with the node's release.", lambda: {(__version__,): 1}, labels=("version",))
     metrics.register("commands_total", "Commands received from clients.", lambda: stats.commands, kind="counter")
     metrics.register("errors_total", "Error replies to clients.", lambda: stats.errors, kind="counter")
     metrics.register(
@@ -57,6 +59,11 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     metrics.register_gauges(sources.changes.status, MEMBERSHIP_GAUGES)
     metrics.register_gauges(sources.archivers.status, BACKUP_GAUGES)
     metrics.register_gauges(lambda: sources.process.certificates, CERTIFICATE_GAUGES)
+    metrics.register(
+        "tls_reload_failed",
+        "1 while the node rejects its changed TLS files.",
+        lambda: int(sources.process.has_tls_reload_failed()),
+    )
     metrics.register(
         "replica_mismatch",
         "1 if the replicas of the shard are known to differ.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import ssl
 import threading
 from collections.abc import Callable, Iterator
@@ -17,7 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from structlog.testing import capture_logs
 
 from respkv.admin.client import Address
-from respkv.config import Live, load
+from respkv.config import ConfigError, Live, load
 from respkv.net import tls
 from respkv.node import credential_reload
 from tests.support.cluster import wait_until
@@ -94,6 +95,10 @@ def cut(file: Path, offset: int) -> None:
     os.truncate(file, file.read_bytes().rindex(b"-----BEGIN") + offset)
 
 
+def blocks_of(file: Path) -> list[bytes]:
+    return re.findall(rb"-----BEGIN.*?-----END.*?\n", file.read_bytes(), re.S)
+
+
 def encrypt_key() -> None:
     key, encryption = serialization.load_pem_private_key(KEY.read_bytes(), None), serialization.BestAvailableEncryption
     KEY.write_bytes(key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption(b"x")))
@@ -108,7 +113,7 @@ def replace_key_with_pipe() -> None:
     ("damage", "reason"),
     [
         (KEY.unlink, "key: No such file"),
-        (lambda: cut(KEY, 0), "key is incomplete"),
+        (lambda: cut(KEY, 0), "key is empty"),
         (lambda: cut(CERT, 3), "cert is incomplete"),
         (lambda: cut(CERT, 100), "cert is incomplete"),
         (lambda: cut(CA, 11), "ca is incomplete"),
@@ -116,6 +121,8 @@ def replace_key_with_pipe() -> None:
         (lambda: os.truncate(CA, CA.stat().st_size - 4), "ca cannot be used"),
         (lambda: write({CERT: issued()[CERT]}), "is not the key of this certificate"),
         (lambda: write({KEY: issued(key_type=trustme.KeyType.RSA)[KEY]}), "is not the key of this certificate"),
+        (lambda: CERT.write_bytes(b"".join(reversed(blocks_of(CERT)))), "it starts with a CA; put the certificate"),
+        (lambda: CA.write_bytes(ssl.PEM_cert_to_DER_cert(blocks_of(CA)[1].decode())), "it is in DER format"),
         (encrypt_key, "not the key's password"),
         (replace_key_with_pipe, "key is not a regular file"),
     ],
@@ -141,6 +148,38 @@ def test_unusable_files_are_logged_once_and_the_finished_ones_are_loaded(
     assert not node.reloader.has_failed()
     assert tool.context() is tool.context() is not old
     assert (tool.context().check_hostname, tool.context().verify_mode) == (False, ssl.CERT_REQUIRED)
+
+
+@pytest.mark.parametrize("option", ["tls-cert-file", "tls-key-file", "tls-ca-cert-file"])
+def test_setting_an_unchanged_path_reloads_the_files_or_fails(node: Node, option: str) -> None:
+    same = {option: node.live.parameters()[option].value}
+    write({CERT: issued()[CERT]})
+    with pytest.raises(ConfigError, match="not the key of this certificate"):
+        node.live.set(same)
+    assert not node.used
+    write(issued())
+    node.live.set(same)
+    node.live.set({"maxmemory": "1gb"})
+    assert len(node.used) == 1
+    assert node.poll() == []
+
+
+def test_an_empty_ca_file_is_named_at_the_start(node: Node) -> None:
+    CA.write_bytes(b"")
+    with pytest.raises(ConfigError, match=r"tls-ca-cert-file.*it is empty"):
+        tls.load(node.live.config)
+
+
+def test_an_intermediate_ca_is_trusted_but_no_other_below_its_root(node: Node) -> None:
+    ours, sibling = ROOT.create_child_ca(), ROOT.create_child_ca()
+    write(issued(ours) | {CA: ours.cert_pem.bytes()})
+    assert node.poll() == RENEWED
+    peers, tool = node.reloader.contexts.peers, Address("localhost", 7000).of_node(node.live.config).tls.context()
+    assert tls.peer_problem(peers._replace(dials=tool)) == ""
+    write(issued(sibling))
+    others = tls.load(node.live.config).peers  # they trust the root
+    for pair in (peers._replace(dials=others.dials), others._replace(dials=peers.dials), others._replace(dials=tool)):
+        assert "other nodes would reject" in tls.peer_problem(pair)
 
 
 @pytest.mark.parametrize("file", [CERT, CA])
