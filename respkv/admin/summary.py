@@ -225,7 +225,7 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
         idle, zones = _idle_node_warnings(newest), _zone_warnings(newest)
     settings = find_warnings(nodes, omit=["cluster.replicas"] if idle else [])  # both are about a single replica
     isolated = _isolation_warnings(nodes, views)
-    links = isolated + _address_warnings(nodes, views)
+    links = _move_warnings(views) + isolated + _address_warnings(nodes, views)
     outages = _refounding_warnings(nodes) + _majority_warnings(shards, down_since) + _prepared_warnings(shards)
     shortages = _rejection_warnings(nodes, leaders) + [_degraded_warning(node) for node in nodes if node.degraded]
     backup = _backup(nodes)
@@ -538,6 +538,15 @@ def _isolation_warnings(nodes: Sequence[NodeStatus], views: Sequence[ClusterStat
         " peer_refused and peer_link_broken in the logs"
         for name, found in links.items()
         if found and not any(found.values())
+    ]
+
+
+def _move_warnings(views: Sequence[ClusterStatus]) -> list[str]:
+    moved = {each.id: each for view in views for each in view.nodes if each.recorded and each.id == view.node}
+    return [
+        f"{name} runs at {each.address}, but the cluster map records it at {each.recorded}: if it has moved, or this"
+        f" cluster is a copy, run `respkv node address {name} {each.address}`"
+        for name, each in moved.items()
     ]
 
 

@@ -9,6 +9,7 @@ from functools import cached_property
 import msgspec
 
 from respkv.cluster.map import MEMBERSHIP_VERSION, RedisVersion
+from respkv.cluster.topology import Node
 
 
 class ShardReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,7 +54,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         marked_version: the cluster version for which it is marked, or 0. Releases with only version 2 omit it.
         is_new: this release created its data directory, and no peer seen so far has one from an earlier release.
         zone: the node's `zone` option; may be empty.
-        has_moved: its configured address differs from the one in its map.
+        has_moved: see `respkv.cluster.addresses`.
+        moved_to: its configured address if it has moved. Releases up to 0.7.0 omit it.
         tls_port: its TLS port for clients that do not use the Redis Cluster protocol, or 0.
         revision, epoch: those of the node's cluster map.
         synced_revision: the latest map revision that its replica of shard 0 has applied and synced to disk.
@@ -84,6 +86,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     has_cluster_id: bool = False
     zone: str = ""
     has_moved: bool = False
+    moved_to: Node | None = None
     tls_port: int = 0
     revision: int = 0
     epoch: int = 1

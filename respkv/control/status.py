@@ -8,6 +8,7 @@ import msgspec
 
 from respkv.cluster.map import Change, ClusterMap
 from respkv.cluster.reports import ReportView
+from respkv.cluster.topology import Node
 from respkv.control.planning import migration, progress, steps
 from respkv.control.planning.planner import zone_warnings
 
@@ -20,6 +21,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
         version: the highest cluster version that its release supports; None if it is down.
         since_ms: the Unix time at which the reporting node last saw it connect or disconnect. If it has seen neither,
             the time at which the reporting node started.
+        recorded: its `address` in the cluster map, if the other fields differ from that map; otherwise empty.
     """
 
     id: str
@@ -33,6 +35,12 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     version: int | None
     is_alive: bool
     since_ms: int
+    recorded: str = ""
+
+    def at(self, node: Node) -> MemberStatus:
+        """Returns the status with the address of `node` in place of the recorded one."""
+        moved = msgspec.structs.replace(self, **msgspec.structs.asdict(node), address=node.address)
+        return self if moved == self else msgspec.structs.replace(moved, recorded=self.address)
 
 
 class ShardStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -52,7 +52,7 @@ def to_info(status: ClusterStatus) -> dict[str, object]:
             f"id={node.id},host={node.host},port={node.port},cluster_port={node.cluster_port},"
             f"peer_port={node.peer_port},tls_port={node.tls_port},zone={node.zone},version={node.version or 0},"
             f"state={'up' if node.is_alive else 'down'},since_ms={node.since_ms}"
-        )
+        ) + (f",recorded={node.recorded}" if node.recorded else "")
     for shard in status.shards:
         fields[f"{_SHARD_PREFIX}{shard.id}"] = (
             f"leader={shard.leader or ''},voters={'+'.join(shard.voters)},"
@@ -109,6 +109,7 @@ def _member(values: dict[str, str]) -> MemberStatus:
         version=int(values["version"]) or None,
         is_alive=values["state"] == "up",
         since_ms=int(values["since_ms"]),
+        recorded=values.get("recorded", ""),
     )
 
 

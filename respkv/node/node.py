@@ -23,6 +23,7 @@ import structlog
 import uvloop
 
 from respkv.acl.users import UsersError
+from respkv.cluster.addresses import Addresses
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError
@@ -238,6 +239,7 @@ class Node:
             disconnected=core.link_down,
             dirty=core.scheduler.schedule,
             configured=Topology.from_config(config).nodes,
+            has_cluster_moved=Addresses(config).has_cluster_moved,
             tls=self._certificates.contexts.peers,
             on_peer_time=core.time_of_day.on_peer_time,
             on_topology_mismatch=core.on_topology_mismatch,

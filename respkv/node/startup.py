@@ -186,6 +186,6 @@ def _warn_if_address_differs(config: Config, recorded: Node) -> None:
             "address_differs",
             map=recorded.address,
             configured=f"{own.host}:{own.port}",
-            remedy="clients and peers use the address in the map: start the node with that host and those ports, or"
-            " record its new address with `respkv node address`",
+            remedy="start the node with the host and ports in the map, or record its new address with"
+            " `respkv node address`",
         )

@@ -25,7 +25,7 @@ import structlog
 
 from respkv.address import HostPort
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
-from respkv.cluster.topology import Node, precedes
+from respkv.cluster.topology import Node, Topology, precedes
 from respkv.config import ConfigError
 from respkv.net import resolver
 from respkv.net.handshakes import HandshakeListener, bind
@@ -62,6 +62,7 @@ class Connector:
         cluster_map: ClusterMap,
         node: str,
         configured: Iterable[Node],
+        has_cluster_moved: Callable[[Topology], bool],
         tls: PeerTls,
         failures: FailureLog,
         tunables: Tunables,
@@ -75,6 +76,7 @@ class Connector:
         self._map = cluster_map
         self._node = node
         self._configured = {each.id: each for each in configured}
+        self._has_cluster_moved = has_cluster_moved
         self._failures = failures
         self._tunables = tunables
         self._acceptor = Acceptor(tls, failures, tunables.link_handshake_s, StepQueue(now))
@@ -208,7 +210,8 @@ class Connector:
                     await asyncio.sleep(REPLACE_GAP_S)
 
     def _addresses_of(self, name: str) -> list[HostPort]:
-        in_map = self._map.topology.node(name) if name in self._map.node_ids else None
+        topology = self._map.topology
+        in_map = topology.node(name) if name in self._map.node_ids and not self._has_cluster_moved(topology) else None
         entries = filter(None, (in_map, self._configured.get(name)))
         return list(dict.fromkeys(HostPort(entry.host, entry.peer_port) for entry in entries))
 

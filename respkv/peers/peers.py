@@ -78,6 +78,7 @@ class Peers:
         connected, disconnected: called with the peer's id when a link becomes ready and when it is lost.
         dirty: called when there is output to flush in this loop iteration.
         configured: the nodes in this node's configuration. Their addresses are dialed as well as the cluster map's.
+        has_cluster_moved: if it returns true, the map's addresses are not dialed (`respkv.cluster.addresses`).
         tls: whether and how links use TLS.
         on_peer_time: called with a peer's id and the current reading of its wall clock in milliseconds.
         on_topology_mismatch: called with the topology hash of a peer of this cluster whose topology differs.
@@ -99,6 +100,7 @@ class Peers:
         disconnected: Callable[[str], None],
         dirty: Callable[[], None],
         configured: Sequence[Node] = (),
+        has_cluster_moved: Callable[[Topology], bool] = lambda _: False,
         tls: PeerTls = PeerTls(),  # noqa: B008 - it is immutable
         on_peer_time: Callable[[str, int], None] = lambda name, unix_ms: None,
         on_topology_mismatch: Callable[[str], None] = lambda fingerprint: None,
@@ -131,6 +133,7 @@ class Peers:
             self._map,
             node,
             configured,
+            has_cluster_moved,
             tls,
             self.failures,
             tunables,

@@ -10,6 +10,7 @@ from respkv.acl.user import User
 from respkv.address import HostPort
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report
+from respkv.cluster.topology import Node, Topology
 from respkv.config.live import Live
 from respkv.control.log_holds import LogHolds
 from respkv.control.membership.changes import MembershipChanges
@@ -349,7 +350,7 @@ class ServerComponents:
     def _build_routing(self, node: NodeParts) -> None:
         topology, handles, messenger = self.maps.current.topology, self.handles, self.messenger
         self.capabilities = Capabilities(self.maps, messenger)
-        self.endpoints = Endpoints(topology, messenger, self._sentinel_master)
+        self.endpoints = Endpoints(topology, messenger, self._sentinel_master, self._address_of)
         self.router = router = SlotRouter(
             topology, self.node, handles, self.peers.links, self.endpoints.moved, self.capabilities.expects_transactions
         )
@@ -520,6 +521,9 @@ class ServerComponents:
 
     def _user_named(self, name: bytes) -> User | None:
         return self.access.users.get(name)
+
+    def _address_of(self, topology: Topology, name: str) -> Node:
+        return self.changes.address_of(topology, name)
 
     def _sentinel_master(self, client: Session) -> HostPort | None:
         return self.sentinel.replica_of(client)

@@ -19,10 +19,11 @@ import structlog
 from msgspec.structs import replace
 
 from respkv import errors
+from respkv.cluster.addresses import Addresses
 from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, NEWEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ReportView, ShardReport
-from respkv.cluster.topology import Node
+from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
 from respkv.control.membership.record import Conflict, MapRecord, WriteOutcome
 from respkv.control.membership.reports import MarkRequest, ReportMessage, Reports, VersionedMarkRequest
@@ -111,6 +112,7 @@ class MembershipChanges(Service):
         unix_ms: Callable[[], int],
     ) -> None:
         self._config = config
+        self._addresses = Addresses(config)
         self._maps = maps
         self._handles = handles
         self._replicas = replicas
@@ -171,8 +173,16 @@ class MembershipChanges(Service):
             leader = self._handles[shard].leader() if shard < len(self._handles) else None  # the map may be newer
             return leader[0] if leader is not None and view.versions.get(leader[0]) == FIRST_VERSION else None
 
-        status = status_of(self._maps.current, view, self._config.node, self._reports.since_ms, leader_hint, members)
-        return replace(status, history_id=self._record.cluster)
+        cluster_map = self._maps.current
+        status = status_of(cluster_map, view, self._config.node, self._reports.since_ms, leader_hint, members)
+        nodes = (
+            each.at(self._addresses.for_clients(cluster_map.topology, each.id, view.reports)) for each in status.nodes
+        )
+        return replace(status, history_id=self._record.cluster, nodes=tuple(nodes))
+
+    def address_of(self, topology: Topology, name: str) -> Node:
+        """Returns the address that clients are given for a member of `topology`."""
+        return self._addresses.for_clients(topology, name, self._reports.latest)
 
     def view(self) -> ReportView:
         """Returns the latest reports of this node and its connected peers."""
@@ -323,14 +333,15 @@ class MembershipChanges(Service):
 
     def _own_report(self) -> Report:
         maps = self._maps
-        own = [node for node in maps.current.topology.nodes if node.id == self._config.node]  # none once removed
+        moved_to = self._addresses.moved_to(maps.current.topology)
         return Report(
             is_marked=maps.marked_version >= MEMBERSHIP_VERSION,
             marked_version=maps.marked_version,
             is_new=maps.is_new,
             has_cluster_id=bool(self._record.cluster),
             zone=self._config.zone,
-            has_moved=not all(node.is_configured_by(self._config) for node in own),
+            has_moved=moved_to is not None,
+            moved_to=moved_to,
             tls_port=self._config.tls_port,
             revision=maps.current.revision,
             epoch=maps.current.topology.epoch,

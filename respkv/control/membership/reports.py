@@ -52,14 +52,14 @@ class Reports:
         self._node = messenger.node
         self._messenger = messenger
         self._unix_ms = unix_ms
-        self._reports: dict[str, Report] = {}
+        self.latest: dict[str, Report] = {}
         self._own: Announced[ReportMessage] = Announced(messenger)
         self._started_ms = unix_ms()
         self._since_ms: dict[str, int] = {}
 
     def view(self) -> ReportView:
         versions = {peer: self._messenger.version_of(peer) for peer in self._messenger.peers}
-        return ReportView(versions | {self._node: NEWEST_VERSION}, dict(self._reports))
+        return ReportView(versions | {self._node: NEWEST_VERSION}, dict(self.latest))
 
     def since_ms(self, node: str) -> int:
         """Returns when the link to `node` last came up or went down, or else when this node started, in Unix ms."""
@@ -67,14 +67,14 @@ class Reports:
 
     def publish(self, report: Report) -> None:
         """Sets this node's report."""
-        if report != self._reports.get(self._node):
-            self._reports[self._node] = report
+        if report != self.latest.get(self._node):
+            self.latest[self._node] = report
             self._own.set(ReportMessage(0, msgspec.msgpack.encode(report)))
 
     def receive(self, peer: str, message: ReportMessage) -> None:
-        self._reports[peer] = decode_field(message.report, Report)
+        self.latest[peer] = decode_field(message.report, Report)
 
     def link_changed(self, peer: str) -> None:
         """Forgets the report that arrived over the previous link to `peer`."""
-        self._reports.pop(peer, None)
+        self.latest.pop(peer, None)
         self._since_ms[peer] = self._unix_ms()

@@ -168,7 +168,7 @@ def _node_line(
     `<id> <ip>:<port>@<peer port>[,<name>] <flags> <master> <ping sent> <pong received> <epoch> <link> <ranges>`
     """
     topology, endpoint = router.topology, endpoints.of(node.id, call.session)
-    reachable = router.is_reachable(node.id)
+    reachable, peer_port = router.is_reachable(node.id), endpoints.node(node.id).peer_port
     master = router.master_of(node.id)
     flags = ["myself"] if node.id == router.node else []
     flags.append("slave" if master else "master")
@@ -176,7 +176,7 @@ def _node_line(
         flags.append("fail" if node.id in failed else "fail?")
     fields = [
         topology.redis_id(node.id),
-        f"{endpoint.ip}:{endpoint.port}@{node.peer_port}" + (f",{endpoint.hostname}" if endpoint.hostname else ""),
+        f"{endpoint.ip}:{endpoint.port}@{peer_port}" + (f",{endpoint.hostname}" if endpoint.hostname else ""),
         ",".join(flags),
         topology.redis_id(master) if master and not router.awaits_own_slots(node.id) else "-",
         "0",

@@ -17,7 +17,7 @@ import msgspec
 from respkv import errors
 from respkv.address import IPV6_LOOPBACK, HostPort
 from respkv.cluster.map import ClusterMap
-from respkv.cluster.topology import Topology
+from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
 from respkv.config.values import ANNOUNCED_LENGTH_MAX, ANNOUNCED_PATTERN
 from respkv.net.schema import Message
@@ -64,7 +64,7 @@ class Endpoint(NamedTuple):
 
 
 class Endpoints(Service):
-    """The endpoints of all nodes, as known to this node.
+    """The endpoints of all nodes, as known to this node. `address_of` returns a member's own address.
 
     Attributes:
         sentinel_master: returns the master's address for a client if the Sentinel port lists this node as a replica.
@@ -73,10 +73,15 @@ class Endpoints(Service):
     messages = (Announce,)
 
     def __init__(
-        self, topology: Topology, messenger: Messenger, sentinel_master: Callable[[Session], HostPort | None]
+        self,
+        topology: Topology,
+        messenger: Messenger,
+        sentinel_master: Callable[[Session], HostPort | None],
+        address_of: Callable[[Topology, str], Node] = Topology.node,
     ) -> None:
         self.sentinel_master = sentinel_master
         self._topology = topology
+        self._address_of = address_of
         self._node = messenger.node
         self._own: Announced[Announce] = Announced(messenger)
         self._addresses: dict[str, tuple[str, int, str]] = {}
@@ -99,9 +104,13 @@ class Endpoints(Service):
     def receive(self, peer: str, message: Announce) -> None:
         self._addresses[peer] = (message.ip, message.port, message.hostname)
 
+    def node(self, node_id: str) -> Node:
+        """Returns a member's host and ports, whatever it announces. Raises KeyError."""
+        return self._address_of(self._topology, node_id)
+
     def of(self, node_id: str, client: Session) -> Endpoint:
         """Returns the endpoint at which `client` can reach node `node_id`."""
-        node = self._topology.node(node_id)
+        node = self.node(node_id)
         ip, announced_port, hostname = self._addresses.get(node_id, ("", 0, ""))
         if not ip:
             # The bind addresses of a single node are interchangeable.
@@ -113,7 +122,7 @@ class Endpoints(Service):
         plain_port, tls_port = announced_port or node.cluster_port, 0
         if self._tls_port_offset == 0:  # TLS only
             plain_port, tls_port = 0, plain_port
-        elif self._tls_port_offset is not None:
+        elif self._tls_port_offset is not None and node.cluster_port:
             tls_port = node.cluster_port + self._tls_port_offset
         port = (tls_port or plain_port) if client.is_tls else (plain_port or tls_port)
         preferred = {"ip": ip, "hostname": hostname or "?"}.get(self._preferred_type, "")

@@ -136,7 +136,7 @@ class SentinelRecords:
     def _data_address(self, node: str, data_port: int, client: Session) -> HostPort | None:
         """Returns the address of a node's standalone view, or None if the node has left the cluster."""
         try:
-            port = self._router.topology.node(node).port
+            port = self._endpoints.node(node).port
         except KeyError:
             return None
         return HostPort(self._host(node, client), data_port or port)
