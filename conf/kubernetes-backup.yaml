@@ -53,9 +53,14 @@ spec:
                 secretKeyRef: {name: "respkv", key: password}
           envFrom:
             - secretRef: {name: "respkv-backup"}  # the AWS_* variables
-          resources:  # its memory does not grow with the data
+          resources:  # its memory does not grow with the data, but that of a restore in this pod does
             limits:
               memory: 512Mi
             requests:
               cpu: 250m
-# Generated from the Helm chart in conf/chart; checksum c01910e8a2f9.
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}  # for `respkv restore`, `backup verify` and `backup changes`
+      volumes:
+        - name: tmp
+          emptyDir: {}
+# Generated from the Helm chart in conf/chart; checksum facd0762a15e.

@@ -13,8 +13,8 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: respkv}
 ---
-# A node's id is its pod's name, unless it is overridden here. The id of a removed node cannot be used again, so a pod
-# that returns after `respkv node remove` or `respkv recover` needs an entry, such as `respkv-3: respkv-3b`.
+# A new volume's node id is its pod's name, unless it is overridden here. The id of a removed node cannot be used again, so a
+# pod that returns after `respkv node remove` or `respkv recover` needs an entry, such as `respkv-3: respkv-3b`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -119,7 +119,10 @@ spec:
             - |
               trap exit TERM  # process 1 ignores signals that have no handler
               while [ -e /etc/respkv/maintenance/paused ]; do echo paused by respkv-maintenance; sleep 5; done
-              RESPKV_NODE=`cat /etc/respkv/node-ids/$POD_NAME 2>/dev/null || echo $POD_NAME`
+              # The volume has the node's id too, unless it is empty or a copy of another pod's.
+              id=`sed -n 's/.*"node": *"\([^"]*\)".*/\1/p' /data/journal/manifest 2>/dev/null | head -n 1`
+              case $id in ${POD_NAME}[!0-9]*) ;; "" | respkv-[0-9]*) id=$POD_NAME ;; esac
+              RESPKV_NODE=`cat /etc/respkv/node-ids/$POD_NAME 2>/dev/null || echo $id`
               export RESPKV_NODE
               exec /opt/respkv/bin/respkv server
           env:
@@ -208,9 +211,11 @@ spec:
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum 767e5d1b1928.
+# Generated from the Helm chart in conf/chart; checksum 0731e16596a6.

@@ -7,7 +7,7 @@
 
 image:
   repository: ""  # required: your build of conf/Dockerfile, without the tag, such as registry.example/respkv
-  tag: ""  # empty means the chart's appVersion; TAG@sha256:... pins a digest
+  tag: ""  # in quotes; empty means the chart's appVersion; TAG@sha256:... pins a digest
   pullPolicy: IfNotPresent
 imagePullSecrets: []  # such as [{name: registry}]
 
@@ -50,6 +50,8 @@ tls:
   # A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. Empty means NAME-tls. The certificate needs
   # the usages `server auth` and `client auth`.
   existingSecret: ""
+  # A Secret or a ConfigMap whose `key` replaces that ca.crt. Use one to rotate the CA if cert-manager owns the Secret.
+  ca: {secret: "", configMap: "", key: ca.crt}
   # The name that the archiver, joining nodes and `respkv` commands expect in the certificate. Empty means
   # NAME.NAMESPACE.svc. Cluster and Sentinel clients connect to pods, so they also need *.NAME-peers.NAMESPACE.svc.
   serverName: ""
@@ -69,7 +71,7 @@ backup:
   serviceAccountName: ""
   retention: 7d  # like baseEvery, in s, m, h, d or w, such as 36h or 1d12h
   baseEvery: 1d
-  resources:  # its memory does not grow with the data
+  resources:  # its memory does not grow with the data, but that of a restore in its pod does
     requests: {cpu: 250m}
     limits: {memory: 512Mi}
 
@@ -80,7 +82,8 @@ serviceMonitor:
   labels: {}  # those by which your Prometheus selects ServiceMonitors
 
 # Further options from docs/reference/options.md, such as {max-data-bytes: 4gb, maxmemory-policy: allkeys-lru}.
-# The chart checks only their names. A node checks the values when it starts, and exits if one is invalid.
+# Quote text that looks like a number. The chart checks only that and the names.
+# A node checks the values when it starts, and exits if one is invalid.
 options: {}
 # Further variables of the nodes, for options that come from a Secret.
 extraEnv: []

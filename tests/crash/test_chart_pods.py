@@ -35,6 +35,7 @@ SHORT_LIFETIME = timedelta(seconds=40)  # the archiver must start and make its f
 LONG_LIFETIME = timedelta(days=90)
 REFUSAL = re.compile("authentication|username-password|certificate", re.I)
 [UPDATE_LOOP] = sections("kubernetes.md")["Update"]
+[RESTORE] = sections("kubernetes.md")["Restore"]
 ADD_PASSWORD, REMOVE_PASSWORD, RESTORE_PASSWORD = sections("kubernetes.md")["Change the password"]
 
 
@@ -48,7 +49,8 @@ class Release(Namespace):
     def __init__(self, directory: Path, s3: S3Mock) -> None:
         self.values = {
             "shards": 2,
-            "tls": {"enabled": True, "authClients": True},  # so that the archiver's certificate matters too
+            # With `authClients`, the archiver's certificate matters too.
+            "tls": {"enabled": True, "authClients": True, "ca": {"configMap": "authorities"}},
             "sentinel": {"enabled": True},
             "backup": {"enabled": True, "destination": s3.url("shop"), "existingSecret": "aws"},
         }
@@ -56,6 +58,7 @@ class Release(Namespace):
         self.password = self.sources["Secret", "respkv"]["password"]
         self.patch("Secret", "aws", s3.variables)
         self._authority = Authority(directory)
+        self.patch("ConfigMap", "authorities", {"ca.crt": self._authority.file.read_text()})
         self._cert, self._key = self._authority.issue("client", "client")
         # Otherwise redis-py loads the system's CAs for each connection. The scenario has its own process.
         os.environ["SSL_CERT_FILE"] = str(self._authority.file)
@@ -85,8 +88,7 @@ class Release(Namespace):
         expiry = datetime.now(UTC) + lifetime
         issued = self._authority.ca.issue_cert(*fields["dnsNames"], not_after=expiry)
         certificate, key = (each.bytes().decode() for each in (issued.cert_chain_pems[0], issued.private_key_pem))
-        files = {"tls.crt": certificate, "tls.key": key, "ca.crt": self._authority.file.read_text()}
-        self.patch("Secret", fields["secretName"], files)
+        self.patch("Secret", fields["secretName"], {"tls.crt": certificate, "tls.key": key})
         listeners = list(itertools.product(self.running(), (6379, 7379, 26379)))
         expected = ssl.PEM_cert_to_DER_cert(certificate)
         wait_until(lambda: all(self._presented(*each) == expected for each in listeners), "the certificate is reloaded")
@@ -136,10 +138,8 @@ class Release(Namespace):
         return list(filter(accepts, self.running()))
 
     def follow(self, block: str, **variables: str) -> None:
-        """Runs a block of the manual, with a `redis-cli` that connects as the clients do."""
-        flags = f"-e -h respkv --tls --cacert {self._authority.file} --cert {self._cert} --key {self._key}"
-        client = f'redis-cli() {{ REDISCLI_AUTH={self.password} command redis-cli {flags} "$@"; }}'
-        self.run_script("\n".join([client, *(f"{name}={value}" for name, value in variables.items()), block]))
+        """Runs a block of the manual."""
+        self.run_script("\n".join([*(f"{name}={value}" for name, value in variables.items()), block]))
 
 
 class Writer(threading.Thread):
@@ -186,9 +186,9 @@ def outlive_certificate(release: Release) -> None:
     time.sleep(max(0, expiry + 1 - time.time()))
 
 
-def change_password(release: Release, new: str, writers: list[Writer]) -> None:
+def change_password(release: Release, new: str, writers: list[Writer], through: str = "respkv-0") -> None:
     old = release.password
-    release.follow(ADD_PASSWORD, NEW=new)
+    release.follow(ADD_PASSWORD.replace("respkv-0", through), NEW=new)
     release.follow(UPDATE_LOOP)
     release.wait_archived()  # the archiver has had to reconnect to every node
     release.password = new
@@ -219,6 +219,14 @@ def scale_up(release: Release) -> None:
     fourth.execute(PROGRAM, "shard", "move", "0", "respkv-1", "respkv-3", "--yes")
 
 
+def undo_flush(release: Release, keys: list[bytes]) -> None:
+    release.pods[0].execute(PROGRAM, "shell", "FLUSHALL")
+    assert not release.wait_archived()
+    release.follow(RESTORE, DEST=release.values["backup"]["destination"], URL="rediss://respkv:6379")
+    with release.standalone_client() as client:
+        assert client.mget(keys) == keys
+
+
 def maintenance(directory: Path) -> None:
     with S3Mock() as s3:
         release = Release(directory, s3)
@@ -239,6 +247,7 @@ def maintenance(directory: Path) -> None:
             with release.pod_client(pod) as client:
                 assert list(map(client.get, keys)) == keys
         assert list(map(release.wait_archived().get, keys)) == keys
+        undo_flush(release, keys)
         assert not [pod.name for pod in (*release.pods, release.archiver) if "Traceback" in pod.log()]
 
 
@@ -257,7 +266,7 @@ def secret_changed_first(directory: Path) -> None:
             assert release.accepting(release.password) == accept_old
             release.follow(RESTORE_PASSWORD)
             wait_until(lambda: release.accepting(release.password) == founders, "the old password is accepted")
-            change_password(release, new, [])
+            change_password(release, new, [], through="respkv-2")
 
 
 def full_memory(directory: Path) -> None:
@@ -275,7 +284,7 @@ def full_memory(directory: Path) -> None:
 
 @pytest.fixture(autouse=True)
 def _programs() -> None:
-    require(str(HELM), "bash", "redis-cli")
+    require(str(HELM), "bash")
 
 
 def test_clients_lose_nothing_through_an_expiry_a_password_change_an_update_and_a_join(tmp_path: Path) -> None:

@@ -102,6 +102,9 @@ def scale(cluster: StatefulSet) -> None:
     cluster.patch("ConfigMap", "respkv-node-ids", {"respkv-3": "respkv-3b"})
     cluster.roll_out(fourth)
     cluster.wait_connected(*founders, "respkv-3b")
+    cluster.patch("ConfigMap", "respkv-node-ids", {"respkv-3": None})  # as `helm upgrade --force` does
+    fourth.terminate()
+    cluster.roll_out(fourth)
 
     second.kill()
     second.replace_volume()

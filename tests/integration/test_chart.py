@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -13,6 +14,9 @@ import pytest
 
 from respkv.cli.commands import app
 from respkv.config import load
+from respkv.fileio.disk import Disk
+from respkv.node.identity.manifest import Manifest
+from respkv.node.identity.manifest import write as write_manifest
 from respkv.version import __version__
 from tests.support.chart import CHART, HELM, IMAGE, OPTION_NAMES, Refused, helm, manifests, option_names, render, stamp
 from tests.support.cluster import START_S
@@ -25,7 +29,7 @@ Objects = dict[tuple[str, str], Any]
 REGENERATE = "run `python -m tests.support.chart`"
 TLS: Values = {"tls": {"enabled": True}}
 EVERYTHING: Values = TLS | {
-    "image": {"repository": "registry.example:5000/respkv", "tag": 20270102},
+    "image": {"repository": "registry.example:5000/respkv", "tag": "20270102"},
     "imagePullSecrets": [{"name": "registry"}],
     "nodes": 6,
     "founders": 5,
@@ -94,7 +98,8 @@ class TestRendering:
             assert objects[kind, name]["spec"]["selector"] == {"matchLabels": {"app.kubernetes.io/name": name}}
         spec = objects["StatefulSet", "respkv"]["spec"]
         claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}}}
-        assert spec["volumeClaimTemplates"] == [{"metadata": {"name": "data"}, "spec": claim}]
+        defaults = {"apiVersion": "v1", "kind": "PersistentVolumeClaim"}  # Argo CD reports their absence as drift
+        assert spec["volumeClaimTemplates"] == [defaults | {"metadata": {"name": "data"}, "spec": claim}]
         assert spec["serviceName"] == "respkv-peers"
         assert ("Secret", "respkv") not in objects
         for name in ("respkv-node-ids", "respkv-maintenance"):
@@ -118,10 +123,45 @@ class TestRendering:
                 assert spec[key] == EVERYTHING[key]
             assert {"name": "tls", "mountPath": "/etc/respkv/tls", "readOnly": True} in container["volumeMounts"]
             assert {"name": "tls", "secret": {"secretName": "respkv-tls", "defaultMode": 0o440}} in spec["volumes"]
+            assert {"name": "tmp", "mountPath": "/tmp"} in container["volumeMounts"]
             assert variables(spec)["RESPKVCLI_SNI"] == "respkv.shop.svc"
         assert variables(node)["RESPKV_JOIN"].split(",") == [f"rediss://respkv-{n}.$(DOMAIN):6379" for n in range(5)]
         assert "--url=rediss://respkv:6379" in archiver["containers"][0]["args"]
         app.parse_args(archiver["containers"][0]["args"], exit_on_error=False)
+
+    @pytest.mark.parametrize(("kind", "field"), [("secret", "secretName"), ("configMap", "name")])
+    def test_the_cas_can_come_from_another_object(self, kind: str, field: str) -> None:
+        objects = render(EVERYTHING | {"tls": {"enabled": True, "ca": {kind: "bundle", "key": "all.pem"}}})
+        for spec in (pod(objects), pod(objects, "respkv-backup", "Deployment")):
+            source = {field: "bundle", "items": [{"key": "all.pem", "path": "ca.crt"}]}
+            assert {"name": "ca", kind: source} in spec["volumes"]
+            assert {"name": "ca", "mountPath": "/etc/respkv/ca", "readOnly": True} in spec["containers"][0][
+                "volumeMounts"
+            ]
+            assert {each for each in variables(spec).values() if each.endswith("ca.crt")} == {"/etc/respkv/ca/ca.crt"}
+
+    def test_an_integer_from_the_command_line_is_text(self) -> None:
+        text = helm("template", CHART, "--set=image.tag=0,options.unixsocketperm=770")
+        assert ("image: respkv:0\n" in text, 'value: "770"' in text) == (True, True)
+
+    @pytest.mark.parametrize(
+        ("entry", "stored", "expected"),
+        [("", "respkv-1b", "respkv-1b"), ("", "n7", "n7"), ("", "respkv-10", "respkv-1"), ("", "", "respkv-1"),
+         ("respkv-1c", "respkv-1b", "respkv-1c")],
+    )  # fmt: skip
+    def test_a_pod_takes_its_id_from_the_config_map_or_its_volume(
+        self, tmp_path: Path, entry: str, stored: str, expected: str
+    ) -> None:
+        for name in ("node-ids", "journal"):
+            (tmp_path / name).mkdir()
+        if entry:
+            (tmp_path / "node-ids/respkv-1").write_text(entry)
+        if stored:
+            write_manifest(tmp_path, Manifest(node=stored, members=("a", stored), placement=(), directory="d"), Disk())
+        script = re.sub(r"/data|/etc/respkv", str(tmp_path), pod(manifest())["containers"][0]["command"][2])
+        script = script.replace("/opt/respkv/bin/respkv server", "printenv RESPKV_NODE")
+        variables = {"POD_NAME": "respkv-1", "PATH": os.defpath}
+        assert subprocess.check_output(["sh", "-c", script], env=variables, text=True) == f"{expected}\n"
 
     def test_releases_share_no_object_selector_or_series(self) -> None:
         releases = [render(EVERYTHING, release) for release in ("respkv", "respkv-backup")]
@@ -163,6 +203,7 @@ class TestRendering:
     def test_the_notes_restart_only_the_nodes_of_their_release(self, tmp_path: Path) -> None:
         notes = render_notes(tmp_path, {})
         assert "get pods -l app.kubernetes.io/name=shop-respkv -o name" in notes
+        assert "readyReplicas}'=3 statefulset/shop-respkv" in notes
         assert notes.count("kubectl ") == notes.count("kubectl -n live ")
 
     @pytest.mark.parametrize(("enabled", "disabled"), [("tls", "backup"), ("backup", "tls")])
@@ -212,6 +253,10 @@ class TestRendering:
             ({"image": {"repository": "respkv:1"}}, "repository"),
             ({"image": {}}, "Set image.repository.*with -f"),
             ({"image": {"tag": 0.7}}, "tag"),
+            ({"image": {"repository": "respkv", "tag": 0o123}}, "Put it in quotes"),
+            ({"options": {"unixsocketperm": 0o770}}, "unixsocketperm is text"),
+            ({"options": {"sentinel-master-name": True}}, "Put it in quotes"),
+            ({"tls": {"ca": {"secret": "a", "configMap": "b"}}}, "from one object"),
             ({"shards": 101}, "shards"),
             ({"founders": 2}, "founders"),
             ({"storage": {"size": "10GB"}}, "size"),

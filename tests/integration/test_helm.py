@@ -385,6 +385,14 @@ def test_a_tls_secret_needs_the_ca_of_the_running_nodes(namespace: Namespace) ->
         namespace.patch("secret", name, {"stringData": {"ca.crt": "old\nnew"}})
     deploy(namespace, "tls.enabled=true", "tls.existingSecret=other")
 
+    separate = ("tls.enabled=true", "tls.existingSecret=other", "tls.ca.configMap=bundle", "tls.ca.key=all.pem")
+    namespace.create(
+        {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "bundle"}, "data": {"all.pem": "x"}}
+    )
+    refused(namespace, *separate, saying="Give both the same ca.crt")
+    namespace.patch("configmap", "bundle", {"data": {"all.pem": "old\nnew\n"}})
+    deploy(namespace, *separate)
+
 
 def test_another_secret_needs_the_credentials_of_the_running_nodes(namespace: Namespace) -> None:
     deploy(namespace)

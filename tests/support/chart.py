@@ -14,7 +14,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from respkv.config.tree import options
+from respkv.config.tree import Option, options
+from respkv.config.values import Choice, lines, yes_no_optional
 from tests.support.cluster import ROOT, START_S
 from tests.support.deployment import BACKUP_MANIFEST, MANIFEST, TOOLS, load_yaml
 
@@ -66,7 +67,13 @@ def render(
 
 def option_names() -> str:
     """Returns the text that OPTION_NAMES should have."""
-    return "".join(f"{name.replace('.', '-')}\n" for name in sorted(options()))
+    return "".join(f"{name.replace('.', '-')}{' text' * _is_text(each)}\n" for name, each in sorted(options().items()))
+
+
+def _is_text(option: Option) -> bool:
+    """Whether its value is free text, which YAML must not convert."""
+    has_choices = isinstance(option.parse, Choice) or option.parse is yes_no_optional
+    return option.parse is lines or (isinstance(option.default, str | Path | None) and not has_choices)
 
 
 def stamp(text: str) -> str:

@@ -257,6 +257,8 @@ class Namespace:
             case ["get", "pods", "-l", selector, "-o", "name"]:
                 assert dict(pair.split("=") for pair in selector.split(",")) == self.spec["selector"]["matchLabels"]
                 return 0, " ".join(f"pod/{pod.name}" for pod in self.running())
+            case ["exec", "deployment/respkv-backup", "--", *command]:
+                return int(not self.archiver.execute(*command, check=False)), ""
             case ["exec", name, "--", *command]:
                 assert pods[name].is_running, f"{name} has exited"
                 return int(not pods[name].execute(*command, check=False)), ""

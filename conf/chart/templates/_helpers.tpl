@@ -12,7 +12,7 @@
 {{- define "respkv.image" -}}
   {{- $message := print "Set image.repository to your build of conf/Dockerfile. `helm upgrade --set` discards earlier "
       "values, so always pass your values file with -f." -}}
-  {{- required $message .Values.image.repository }}:{{ include "respkv.text" (.Values.image.tag | default .Chart.AppVersion) -}}
+  {{- required $message .Values.image.repository }}:{{ ternary .Chart.AppVersion .Values.image.tag (has (toString .Values.image.tag) (list "" "<nil>")) -}}
 {{- end -}}
 
 {{- define "respkv.authSecret" -}}
@@ -82,14 +82,47 @@ securityContext:
 {{- define "respkv.tlsClientEnv" -}}
 - {name: RESPKVCLI_CERT, value: /etc/respkv/tls/tls.crt}
 - {name: RESPKVCLI_KEY, value: /etc/respkv/tls/tls.key}
-- {name: RESPKVCLI_CACERT, value: /etc/respkv/tls/ca.crt}
+- {name: RESPKVCLI_CACERT, value: {{ include "respkv.caFile" . }}}
 - name: RESPKVCLI_SNI  # so that the certificate need not list the pods
-  value: {{ .Values.tls.serverName | default (printf "%s.%s.svc" (include "respkv.name" .) .Release.Namespace) }}
+  value: {{ .Values.tls.serverName | default (printf "%s.%s.svc" (include "respkv.name" .) .Release.Namespace) | quote }}
 {{- end -}}
 
-{{- define "respkv.tlsVolume" -}}
+{{- define "respkv.caFile" -}}
+  /etc/respkv/{{ if or (.Values.tls.ca).secret (.Values.tls.ca).configMap }}ca{{ else }}tls{{ end }}/ca.crt
+{{- end -}}
+
+{{- define "respkv.tlsMounts" -}}
+- {name: tls, mountPath: /etc/respkv/tls, readOnly: true}
+{{- if or (.Values.tls.ca).secret (.Values.tls.ca).configMap }}
+- {name: ca, mountPath: /etc/respkv/ca, readOnly: true}
+{{- end }}
+{{- end -}}
+
+{{- define "respkv.tlsVolumes" -}}
 - name: tls  # mounted without subPath, which would hide a renewal
   secret:
     secretName: {{ include "respkv.tlsSecret" . | quote }}
     defaultMode: 288  # 0440
+{{- with .Values.tls.ca }}
+{{- if or .secret .configMap }}
+- name: ca
+  {{ ternary "secret" "configMap" (not .configMap) }}:
+    {{ ternary "secretName" "name" (not .configMap) }}: {{ or .configMap .secret | quote }}
+    items: [{key: {{ .key | default "ca.crt" | quote }}, path: ca.crt}]
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* Returns the installed CAs that a pod's volumes mount, or nothing. The argument is a list: namespace, volumes. */}}
+{{- define "respkv.mountedCa" -}}
+  {{- $volumes := dict -}}
+  {{- range last . }}{{ $_ := set $volumes .name . }}{{ end -}}
+  {{- with or $volumes.ca $volumes.tls -}}
+    {{- $key := ((or .configMap .secret).items | default (list (dict "key" "ca.crt")) | first).key -}}
+    {{- if .configMap -}}
+      {{- get ((lookup "v1" "ConfigMap" (first $) .configMap.name).data | default dict) $key | trim -}}
+    {{- else -}}
+      {{- get ((lookup "v1" "Secret" (first $) .secret.secretName).data | default dict) $key | b64dec | trim -}}
+    {{- end -}}
+  {{- end -}}
 {{- end -}}

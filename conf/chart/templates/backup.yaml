@@ -46,23 +46,24 @@ spec:
           envFrom:
             - secretRef: {name: {{ quote . }}}  # the AWS_* variables
           {{- end }}
-          resources:  # its memory does not grow with the data
+          resources:  # its memory does not grow with the data, but that of a restore in this pod does
             {{- toYaml $backup.resources | nindent 12 }}
-      {{- if or .Values.tls.enabled $backup.existingClaim }}
           volumeMounts:
+            - {name: tmp, mountPath: /tmp}  # for `respkv restore`, `backup verify` and `backup changes`
             {{- if .Values.tls.enabled }}
-            - {name: tls, mountPath: /etc/respkv/tls, readOnly: true}
+            {{- include "respkv.tlsMounts" . | nindent 12 }}
             {{- end }}
             {{- if $backup.existingClaim }}
             - {name: backup, mountPath: /backup}
             {{- end }}
       volumes:
+        - name: tmp
+          emptyDir: {}
         {{- if .Values.tls.enabled }}
-        {{- include "respkv.tlsVolume" . | nindent 8 }}
+        {{- include "respkv.tlsVolumes" . | nindent 8 }}
         {{- end }}
         {{- with $backup.existingClaim }}
         - name: backup
           persistentVolumeClaim: {claimName: {{ quote . }}}
         {{- end }}
-      {{- end }}
 {{- end }}

@@ -90,9 +90,9 @@
 {{- $tlsName := include "respkv.tlsSecret" . -}}
 {{- $tls := dict -}}
 {{- if $tlsName }}{{ $tls = (lookup "v1" "Secret" $namespace $tlsName).data | default dict }}{{ end -}}
-{{- if and (get $tls "tls.crt") (not (get $tls "ca.crt")) -}}
-  {{- fail (print "The Secret " $tlsName " lacks ca.crt, with which nodes verify each other. Add it, or use an issuer "
-      "with a private CA.") -}}
+{{- if and (get $tls "tls.crt") (not (or (get $tls "ca.crt") (.Values.tls.ca).secret (.Values.tls.ca).configMap)) -}}
+  {{- fail (print "The Secret " $tlsName " lacks ca.crt, with which nodes verify each other. Add it, or name another "
+      "source in tls.ca.") -}}
 {{- end -}}
 
 {{- if $set -}}
@@ -121,12 +121,12 @@
     {{- fail (print "tls.enabled cannot change while the cluster runs, because nodes with and without TLS cannot "
         "connect. Restore it, or " $stop) -}}
   {{- end -}}
-  {{- if and $tlsName (ne $tlsName $mounted.tls) -}}
-    {{- with (lookup "v1" "Secret" $namespace $mounted.tls).data -}}
-      {{- if ne (get . "ca.crt") (get $tls "ca.crt") -}}
-        {{- fail (print "The Secret " $tlsName " lacks the ca.crt of " $mounted.tls ", which could split the cluster. "
-            "Give both the same ca.crt, with all CAs in use, or " $stop) -}}
-      {{- end -}}
+  {{- if $tlsName -}}
+    {{- $old := include "respkv.mountedCa" (list $namespace $running.spec.volumes) -}}
+    {{- $new := include "respkv.mountedCa" (list $namespace (include "respkv.tlsVolumes" . | fromYamlArray)) -}}
+    {{- if and $old (ne $old $new) -}}
+      {{- fail (print "The new source of ca.crt differs from the one of the running nodes, which could split the cluster. "
+          "Give both the same ca.crt, with all CAs in use, or " $stop) -}}
     {{- end -}}
   {{- end -}}
   {{- $mountedAuth := (lookup "v1" "Secret" $namespace $mounted.secret).data | default dict -}}

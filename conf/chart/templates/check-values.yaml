@@ -37,6 +37,16 @@
   {{- end -}}
 {{- end -}}
 
+{{- if and (.Values.tls.ca).secret (.Values.tls.ca).configMap -}}
+  {{- fail "The CAs come from one object. Remove tls.ca.secret or tls.ca.configMap." -}}
+{{- end -}}
+
+{{- /* YAML reads 1.10 as 1.1, 0770 as 504, and on as true. The integers of --set are exact, and have another kind. */ -}}
+{{- $unquoted := "YAML has read it as a number or a boolean, which may have changed it. Put it in quotes." -}}
+{{- if kindIs "float64" .Values.image.tag -}}
+  {{- fail (print "image.tag is text, but " $unquoted) -}}
+{{- end -}}
+
 {{- if hasKey (.Values.podLabels | default dict) "app.kubernetes.io/name" -}}
   {{- fail "The chart selects its pods by app.kubernetes.io/name. Remove that label from podLabels." -}}
 {{- end -}}
@@ -72,8 +82,13 @@
 {{- end -}}
 
 {{- /* A node would only log a misspelled option. options.txt is generated together with the manifests. */ -}}
-{{- range $option, $_ := .Values.options -}}
-  {{- if not (has $option ($.Files.Get "options.txt" | trim | replace "\r" "" | splitList "\n")) -}}
+{{- $known := .Files.Get "options.txt" | trim | replace "\r" "" | splitList "\n" -}}
+{{- range $option, $value := .Values.options -}}
+  {{- if has (print $option " text") $known -}}
+    {{- if or (kindIs "float64" $value) (kindIs "bool" $value) -}}
+      {{- fail (print "The option " $option " is text, but " $unquoted) -}}
+    {{- end -}}
+  {{- else if not (has $option $known) -}}
     {{- fail (print "There is no option " $option ". Use a name from docs/reference/options.md.") -}}
   {{- end -}}
 {{- end -}}

@@ -1,7 +1,7 @@
 {{- $name := include "respkv.name" . -}}
 {{- $labels := include "respkv.labels" . -}}
-# A node's id is its pod's name, unless it is overridden here. The id of a removed node cannot be used again, so a pod
-# that returns after `respkv node remove` or `respkv recover` needs an entry, such as `{{ $name }}-3: {{ $name }}-3b`.
+# A new volume's node id is its pod's name, unless it is overridden here. The id of a removed node cannot be used again, so a
+# pod that returns after `respkv node remove` or `respkv recover` needs an entry, such as `{{ $name }}-3: {{ $name }}-3b`.
 apiVersion: v1
 kind: ConfigMap
 metadata:

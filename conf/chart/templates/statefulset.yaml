@@ -64,7 +64,10 @@ spec:
             - |
               trap exit TERM  # process 1 ignores signals that have no handler
               while [ -e /etc/respkv/maintenance/paused ]; do echo paused by {{ $name }}-maintenance; sleep 5; done
-              RESPKV_NODE=`cat /etc/respkv/node-ids/$POD_NAME 2>/dev/null || echo $POD_NAME`
+              # The volume has the node's id too, unless it is empty or a copy of another pod's.
+              id=`sed -n 's/.*"node": *"\([^"]*\)".*/\1/p' /data/journal/manifest 2>/dev/null | head -n 1`
+              case $id in ${POD_NAME}[!0-9]*) ;; "" | {{ $name }}-[0-9]*) id=$POD_NAME ;; esac
+              RESPKV_NODE=`cat /etc/respkv/node-ids/$POD_NAME 2>/dev/null || echo $id`
               export RESPKV_NODE
               exec /opt/respkv/bin/respkv server
           env:
@@ -116,7 +119,7 @@ spec:
             - {name: RESPKV_TLS_AUTH_CLIENTS, value: {{ include "respkv.text" .Values.tls.authClients | quote }}}
             - {name: RESPKV_TLS_CERT_FILE, value: /etc/respkv/tls/tls.crt}
             - {name: RESPKV_TLS_KEY_FILE, value: /etc/respkv/tls/tls.key}
-            - {name: RESPKV_TLS_CA_CERT_FILE, value: /etc/respkv/tls/ca.crt}
+            - {name: RESPKV_TLS_CA_CERT_FILE, value: {{ include "respkv.caFile" . }}}
             - {name: RESPKVCLI_URL, value: "rediss://127.0.0.1:6379"}
             {{- include "respkv.tlsClientEnv" . | nindent 12 }}
             {{- end }}
@@ -169,7 +172,7 @@ spec:
             - {name: maintenance, mountPath: /etc/respkv/maintenance, readOnly: true}
             - {name: tmp, mountPath: /tmp}  # for `respkv export` and `respkv import`
             {{- if .Values.tls.enabled }}
-            - {name: tls, mountPath: /etc/respkv/tls, readOnly: true}
+            {{- include "respkv.tlsMounts" . | nindent 12 }}
             {{- end }}
       volumes:
         - name: secret
@@ -184,10 +187,12 @@ spec:
         - name: tmp
           emptyDir: {}
         {{- if .Values.tls.enabled }}
-        {{- include "respkv.tlsVolume" . | nindent 8 }}
+        {{- include "respkv.tlsVolumes" . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}
