@@ -72,8 +72,7 @@ class HttpServer(ThreadingMixIn, WSGIServer):
 
     def fileno(self) -> int:
         """The descriptor that `serve_forever` waits for. It is readable whenever one of the sockets is."""
-        descriptor: int = self._selector.fileno()  # type: ignore[attr-defined]  # epoll and kqueue have one
-        return descriptor
+        return self._selector.fileno()
 
     def server_close(self) -> None:
         self._selector.close()

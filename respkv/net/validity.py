@@ -50,8 +50,8 @@ def validity_by_role(chain_pem: bytes, trusted_pem: bytes) -> dict[str, Validity
 
 def order_problem(chain_pem: bytes) -> str:
     """Returns why a chain is out of order, or "". OpenSSL only finds that the key is not the first certificate's."""
-    first, *rest = _parse_all(chain_pem) or [None]
-    if first is not None and any(first.subject == each.issuer != each.subject for each in rest):
+    chain = _parse_all(chain_pem)
+    if any(chain[0].subject == each.issuer != each.subject for each in chain[1:]):
         return "starts with a CA; put the certificate of the key first, and then each issuer"
     return ""
 
