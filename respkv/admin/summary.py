@@ -542,11 +542,12 @@ def _isolation_warnings(nodes: Sequence[NodeStatus], views: Sequence[ClusterStat
 
 
 def _move_warnings(views: Sequence[ClusterStatus]) -> list[str]:
-    moved = {each.id: each for view in views for each in view.nodes if each.recorded and each.id == view.node}
+    """Members that are down come first, because only a node that has moved distrusts their recorded addresses."""
+    moved = {each.id: each for view in views for each in view.nodes if each.recorded and each.port}
     return [
-        f"{name} runs at {each.address}, but the cluster map records it at {each.recorded}: if it has moved, or this"
-        f" cluster is a copy, run `respkv node address {name} {each.address}`"
-        for name, each in moved.items()
+        f"{each.id} is configured at {each.address}, but the cluster map records it at {each.recorded}: start it there,"
+        f" or if it has moved or this cluster is a copy, run `respkv node address {each.id} {each.address}`"
+        for each in sorted(moved.values(), key=lambda each: each.is_alive)
     ]
 
 

@@ -63,7 +63,7 @@ def has_majority(survivors: Sequence[Survivor], running: Sequence[Answer]) -> bo
 
 
 def _other_members(survivors: Sequence[Survivor], config: Config) -> list[Node]:
-    """Returns the members that the recovery removes, with each address that a survivor would dial."""
+    """Returns the members that the recovery removes, with their configured and their recorded addresses."""
     cluster_map = newest_map(survivors)
     others = set(cluster_map.node_ids) - {each.node for each in survivors}
     configured = [

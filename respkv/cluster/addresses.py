@@ -55,7 +55,7 @@ class Addresses:
             return report.moved_to
         if name in self._configured and not self._is_as_configured(recorded):
             return self._configured[name]
-        return Node(name, recorded.host, 0, 0, 0)
+        return recorded if report is not None else Node(name, recorded.host, 0, 0, 0)  # 0.7.0 does not say where it is
 
     def _is_as_configured(self, recorded: Node) -> bool:
         return self._configured[recorded.id] == recorded

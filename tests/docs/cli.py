@@ -90,7 +90,7 @@ def _usage(name: str, arguments: list[Argument]) -> str:
 
 
 def _row(argument: Argument) -> tuple[str, str]:
-    value = " VALUE" if _is_flag(argument) and not argument.is_flag() else ""
+    value = " VALUE" if _is_flag(argument) and not (argument.is_flag() or argument.hint == bool | None) else ""
     about = _inline(argument.parameter.help or "")
     default = argument.field_info.default
     if type(default) in (str, int, float) and argument.parameter.show_default is not False:

@@ -46,15 +46,16 @@ def test_a_copy_names_only_its_own_nodes_and_status_prints_the_remedy(tmp_path):
             for node in copy.nodes[:2]:
                 node.start()
             check(*copy.nodes[:2])
-            copy["n3"].start()
-            check(copy["n3"])
             assert not [node.name for node in original.nodes if "a second process" in node.log()]
-
             remedies = re.findall(r"is a copy, run `\S+ .*?(node address \S+ \S+)", copy.operate("status").stdout)
             assert len(remedies) == 3
             for remedy in remedies:
                 copy.change(*remedy.split())
-                check(*copy.nodes)
+                check(*copy.nodes[:2])
+                if not copy["n3"].running:
+                    assert " n3 " in remedy
+                    copy["n3"].start()
+            check(copy["n3"])
             wait_until(lambda: "is a copy" not in copy.operate("status").stdout, "the warnings end")
         finally:
             copy.kill_all()

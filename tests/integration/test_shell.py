@@ -15,6 +15,7 @@ import pytest
 
 from respkv.cli import main
 from tests.support.cluster import START_S, environment, wait_until
+from tests.support.running import respkv
 
 PROGRAM = [sys.executable, "-m", "respkv", "shell"]
 
@@ -37,7 +38,10 @@ def test_arguments_are_sent_as_they_are(shell, wire):
     assert wire.pipeline("SELECT 3", "GET k") == [b"OK", b"--url"]
 
 
-@pytest.mark.parametrize("words", [["DEL", "k", "--url", "other:1"], ["DEL", "k", "-n", "3"], ["-p", "1", "DEL", "k"]])
+@pytest.mark.parametrize(
+    "words",
+    [["DEL", "k", "--url", "other:1"], ["DEL", "k", "-n", "3"], ["-p", "1", "DEL", "k"], ["-h", "a", "DEL", "k"]],
+)
 def test_a_misplaced_option_sends_nothing(shell, wire, words):
     wire("SET k 1")
     status, output, errors = shell(*words)
@@ -89,6 +93,15 @@ def test_nothing_is_sent_after_the_connection_has_broken(shell, answer):
 
 
 @pytest.mark.slow
+def test_shutdown_succeeds_only_if_a_server_has_answered_before(shell, tmp_path):
+    with server_that_answers(b"") as (port, _):
+        assert shell("SHUTDOWN", to=port)[0] == 1
+    with respkv(tmp_path) as port:
+        status, _, errors = shell(stdin=b"SHUTDOWN\nPING\n", to=port)
+    assert (status, b"has shut down; line 2" in errors) == (1, True)
+
+
+@pytest.mark.slow
 def test_messages_reach_a_pipe_at_once(port, wire):
     command = [*PROGRAM, "--url", f"localhost:{port}", "SUBSCRIBE", "news"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment({})) as process:
@@ -133,7 +146,13 @@ def test_the_prompt_completes_commands_and_keeps_a_history_without_passwords(por
     assert terminal("incrbyf\tk 1.5") == '"1.5"'
     assert terminal("CLIE\tGETN\t") == "(nil)"
     assert terminal("help client setname").startswith("CLIENT SETNAME connection-name")
-    for line in ("auth me hunter2", "HELLO 2 AUTH me hunter2", "AUHT hunter2", "hunter2", "ACL SETUSR me >hunter2"):
+    for line in (
+        "auth me hunter2",
+        "HELLO 2 AUTH me hunter2",
+        "HELLO 2 me hunter2",
+        "AUHT hunter2",
+        "ACL SETUSR me >hunter2",
+    ):
         assert terminal(line).startswith("(error) ")
     assert terminal("AUTH 'hunter2") == "respkv: unbalanced quotes"
     assert terminal("CONFIG SET port 1 requirepass hunter2").startswith("(error) ")

@@ -27,6 +27,8 @@ def separate_options(words: Sequence[str]) -> list[str]:
     while at < len(words) and words[at].startswith("-"):
         if words[at] == "--":
             return list(words)
+        if words[at] == "-h" and words[at + 1 :]:  # the help would exit with 0
+            raise ConfigError("-h", "this command takes the server's address as --url HOST:PORT")
         at += 2 if words[at] in _WITH_VALUE else 1
     for word in words[at:]:
         if (flag := word.partition("=")[0]) in _WITH_VALUE:
@@ -60,6 +62,9 @@ def _run_input(session: Session) -> int:
             return 1
         if words and words[0].lower() in (b"quit", b"exit"):
             break
+        if words and not session.is_connected:
+            print_error(f"the server has shut down; line {number} and the later ones were not sent")
+            return 1
         if words:
             has_failed |= not session.run(words)
     if session.queued is not None:

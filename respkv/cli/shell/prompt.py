@@ -15,9 +15,8 @@ from respkv.admin.client import ClientError
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error
 from respkv.cli.shell.session import Session
-from respkv.commands.core.table import all_specs, find, resolve
+from respkv.commands.core.table import all_specs, find
 from respkv.quoting import UnbalancedQuotesError, split_words
-from respkv.reply import RespError
 from respkv.server.events.monitor import redacted
 
 HISTORY_VARIABLE: Final = "RESPKVCLI_HISTFILE"
@@ -46,15 +45,15 @@ class _LineEditor:
         with suppress(OSError):
             readline.read_history_file(self._file)
 
-    def remember(self, line: str, words: Sequence[bytes]) -> None:
-        """Adds a line without a password to the history. Only a valid command is saved: a mistyped one may have one."""
+    def remember(self, line: str, words: Sequence[bytes], *, saves: bool) -> None:
+        """Adds a line without a password to the history, and with `saves` to its file."""
         if self._readline is None or list(redacted(words)) != list(words):
             return
         self._readline.add_history(line)
-        with suppress(RespError, OSError):  # the home directory may be read-only, as in a container
-            resolve(words)
-            os.close(os.open(self._file, os.O_CREAT | os.O_WRONLY, 0o600))
-            self._readline.append_history_file(1, self._file)
+        if saves:
+            with suppress(OSError):  # the home directory may be read-only, as in a container
+                os.close(os.open(self._file, os.O_CREAT | os.O_WRONLY, 0o600))
+                self._readline.append_history_file(1, self._file)
 
     def _complete(self, start: str, number: int) -> str | None:
         assert self._readline is not None
@@ -75,6 +74,17 @@ def _describe(words: Sequence[bytes]) -> str:
     return f"{spec.name.replace('|', ' ').upper()} {spec.syntax}".rstrip() + f"\n{spec.summary}"
 
 
+def _run(session: Session, editor: _LineEditor, line: str, words: Sequence[bytes]) -> None:
+    is_valid = False  # a mistyped command may have a password anywhere
+    try:
+        is_valid = session.run(words)
+    except KeyboardInterrupt:  # it has blocked, or printed messages
+        is_valid = find(words[0]) is not None
+        raise
+    finally:
+        editor.remember(line, words, saves=is_valid)
+
+
 def interact(session: Session) -> None:
     """Runs commands until `quit` or the end of the input."""
     editor = _LineEditor()
@@ -90,8 +100,7 @@ def interact(session: Session) -> None:
             if name == b"help":
                 print(_describe(words[1:]))
                 continue
-            editor.remember(line, words)
-            session.run(words)
+            _run(session, editor, line, words)
         except UnbalancedQuotesError:
             print_error("unbalanced quotes")
         except ClientError as error:

@@ -71,6 +71,10 @@ class Session:
         self._logins: list[Sequence[bytes]] = []  # the AUTH and HELLO commands that have succeeded
         self._connection: _Connection | None = None
 
+    @property
+    def is_connected(self) -> bool:
+        return self._connection is not None
+
     def connect(self) -> _Connection:
         """Raises ClientError."""
         if self._connection is None:
@@ -94,8 +98,13 @@ class Session:
     def run(self, words: Sequence[bytes]) -> bool:
         """Returns whether the command has succeeded. Raises ClientError if the connection fails."""
         connection, name = self.connect(), words[0].lower()
-        is_answered = False
+        is_sent = is_answered = False
         try:
+            if name == b"shutdown" and self.queued is None:  # a wrong port also closes the connection without a reply
+                connection.send_command([b"PING"])
+                while connection.read_reply().kind == PUSH:
+                    pass
+            is_sent = True
             connection.send_command(words)
             while (reply := self._print_next(connection, words)).kind == PUSH and not _confirms(reply, name):
                 pass
@@ -107,9 +116,11 @@ class Session:
                     self._print_next(connection, words)
         except ClientError as error:
             self.close()
-            if name == b"shutdown":  # it has no reply
+            if not is_sent or is_answered:
+                raise
+            if name == b"shutdown":
                 return True
-            raise error if is_answered else ClientError(f"{error}; the command may have been applied") from None
+            raise ClientError(f"{error}; the command may have been applied") from None
         except BaseException:
             self.close()
             raise

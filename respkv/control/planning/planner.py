@@ -198,7 +198,7 @@ def set_address(cluster_map: ClusterMap, view: ReportView, *, node: Node) -> Dec
     if view.is_alive(node.id):
         warnings.append(
             f"node {node.id} is running, and this does not change where it listens: unless it already has the client"
-            f" address {node.address}, clients that follow the map cannot reach it until it restarts there"
+            f" address {node.address}, restart it there"
         )
     if is_loopback(node.host) and not all(is_loopback(each.host) for each in topology.nodes if each.id != node.id):
         warnings.append(f"{node.host} is a loopback address, which nodes on other machines cannot reach")

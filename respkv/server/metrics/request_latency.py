@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from respkv.server.metrics.prometheus import Metrics
 
 RECENT_S: Final = 10.0
-UNANSWERED_MAX: Final = 16  # each write of replies checks every one
+UNANSWERED_MAX: Final = 8  # of each kind; each write of replies checks every one
 _NEVER: Final = 1 << 62
 
 
@@ -57,6 +57,8 @@ class RequestLatency:
         self._random = random.Random(0)
         self._reads = 0  # `Stats.reads` at the last tick
         self._weight = 1  # the number of requests in the last tick that had any
+        self._unanswered: Counter[str] = Counter()
+        self._skipped: Counter[str] = Counter()  # the weight that the next sample of each kind takes over
         self._recent: deque[tuple[float, str, Counter[int]]] = deque()  # the time, kind and weighted value of each
         self._recent_us: dict[str, Counter[int]] = {kind: Counter() for kind in REQUEST_KINDS}
 
@@ -76,25 +78,30 @@ class RequestLatency:
             return
         connection, commands = self._random.choice(requests)
         writer, session = connection.writer, connection.session
-        if not commands or session.blocked or session.transaction is not None or len(writer.watchers) >= UNANSWERED_MAX:
+        if not commands or session.blocked or session.transaction is not None:
             return
         args = self._random.choice(commands)
         if (spec := find(args[0])) is None or (kind := _kind_of(spec)) is None:
             return
         if any(map(_may_block, set(map(itemgetter(0), chain(connection.flow.backlog, commands))))):
             return
+        self._skipped[kind] += self._weight
+        if self._unanswered[kind] >= UNANSWERED_MAX:
+            return
+        self._unanswered[kind] += 1
         # A busy event loop leaves a request in its socket.
         arrived_at = min(received_at, self._now() - platform.since_last_receive_s(connection.socket))
-        finish = partial(self._finish, connection, args, kind, arrived_at, self._weight)
+        finish = partial(self._finish, connection, args, kind, arrived_at, self._skipped.pop(kind))
         if writer.queued or not finish():
             writer.watchers.append(finish)
 
     def _finish(self, connection: Connection, args: list[bytes], kind: str, arrived_at: float, weight: int) -> bool:
         """Records the sample if its reply has been written. Returns whether it is over."""
+        if connection.transport is not None and _is_unanswered(connection, args):
+            return False
+        self._unanswered[kind] -= 1
         if connection.transport is None:
             return True
-        if _is_unanswered(connection, args):
-            return False
         now = self._now()
         self.histograms[kind].observe(now - arrived_at, weight)
         sample = Counter({rounded_us(now - arrived_at): weight})

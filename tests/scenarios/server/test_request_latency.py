@@ -6,7 +6,7 @@ from statistics import median
 
 import pytest
 
-from respkv.server.metrics.request_latency import RECENT_S
+from respkv.server.metrics.request_latency import RECENT_S, UNANSWERED_MAX
 from tests.sim.cluster import Sim
 
 SYNC_S = 0.03
@@ -64,6 +64,18 @@ def test_the_time_for_which_a_client_asks_to_block_is_left_out(blocking):
             client.send("GET k")
             client.replies(2)
         assert max(reported_s(sim, "b", kind, "p99") for kind in ("read", "write")) < 0.1
+
+
+def test_reads_are_measured_while_many_writes_wait():
+    with Sim(nodes=1) as sim:
+        sim.call("a", "CLIENT PAUSE 60000 WRITE")
+        for _ in range(3 * UNANSWERED_MAX):
+            sim.send("a", "INCR n")
+            sim.run(0.03)
+        for _ in range(3):
+            sim.call("a", "GET k")
+            sim.run(0.03)
+        assert reported_s(sim, "a", "read") > 0
 
 
 def test_a_failover_shows_until_it_is_no_longer_recent():
