@@ -118,7 +118,8 @@ MONITOR print messages until Ctrl-C, which also ends a blocked command.
 
 No command is sent twice. If the connection breaks, the rest of the input is not
 sent. The prompt reconnects for the next command, with the same login and
-database. On a terminal, control characters in replies are always escaped.
+database, as it does after Ctrl-C. On a terminal, control characters in replies
+are always escaped. The history is in ~/.respkv_history, or RESPKVCLI_HISTFILE.
 
 The exit status is 1 if any reply is or contains an error, or the connection
 breaks. Leaving the prompt gives 0.

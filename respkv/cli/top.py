@@ -152,7 +152,7 @@ def _latency(now: dict[str, Any]) -> Text:
         for kind, each in now["latency"].items()
         if each
     ]
-    return cell(f"latency: {'; '.join(parts) or 'no recent requests'}", "bold")
+    return cell(f"latency, last 10 s: {'; '.join(parts) or 'no recent requests'}", "bold")
 
 
 def _cross_shard(now: dict[str, Any], before: dict[str, Any], seconds: float, commands_per_s: float) -> Text:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import respkv.server.commands  # noqa: F401 - fills the table
-from respkv.commands.core.syntax import Argument, parse
+from respkv.commands.core.syntax import for_manual
 from respkv.commands.core.table import Spec, all_specs
 from tests.docs.text import DOCS, codes, paragraph, sentence, table
 
@@ -43,25 +43,7 @@ def synopsis(spec: Spec) -> str:
     # As in Redis 7.0, a few commands such as DEBUG need arguments but document none.
     needs_arguments = abs(spec.arity) > len(spec.name.split("|"))
     syntax = spec.syntax or ("argument..." if needs_arguments else "")
-    return " ".join([_shown(spec.name), *map(_argument, parse(syntax))])
-
-
-def _argument(argument: Argument, *, is_delimited: bool = False) -> str:
-    """Formats one argument. `is_delimited` means that it stands between the bars of a list of alternatives."""
-    if argument.type == "oneof":
-        value = " | ".join(_argument(each, is_delimited=True) for each in argument.arguments)
-        if argument.token or argument.is_multiple or not (argument.is_optional or is_delimited):
-            value = f"<{value}>"
-    elif argument.type == "block":
-        value = " ".join(map(_argument, argument.arguments))
-    else:
-        value = "" if argument.type == "pure-token" else argument.name
-    text = f"{argument.token} {value}".strip() or '""'  # MIGRATE has an empty token
-    if argument.is_multiple and argument.type == "oneof":
-        text += " ..."
-    elif argument.is_multiple:
-        text += f" [{text if argument.is_multiple_token else value} ...]"
-    return f"[{text}]" if argument.is_optional else text
+    return f"{_shown(spec.name)} {for_manual(syntax)}".rstrip()
 
 
 def _shown(name: str) -> str:

@@ -50,7 +50,7 @@ def test_a_copy_names_only_its_own_nodes_and_status_prints_the_remedy(tmp_path):
             remedies = re.findall(r"is a copy, run `\S+ .*?(node address \S+ \S+)", copy.operate("status").stdout)
             assert len(remedies) == 3
             for remedy in remedies:
-                copy.change(*remedy.split())
+                assert "restart it there" not in copy.change(*remedy.split())
                 check(*copy.nodes[:2])
                 if not copy["n3"].running:
                     assert " n3 " in remedy

@@ -44,4 +44,4 @@ def test_the_wait_in_the_socket_of_a_busy_follower_is_measured(tmp_path, capsys)
             )
         assert 0.2 / len(waits_s) < float(metrics["sum"]) / float(metrics["count"]) < max(waits_s)
         assert main(["top", "--once", "--every", "0", "--url", str(address)]) == 0
-    assert re.match(r"latency: writes [\d,.]+ ms median, [\d,.]+ ms p99\n", capsys.readouterr().out)
+    assert re.match(r"latency, last 10 s: writes [\d,.]+ ms median, [\d,.]+ ms p99\n", capsys.readouterr().out)

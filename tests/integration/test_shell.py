@@ -146,6 +146,7 @@ def test_the_prompt_completes_commands_and_keeps_a_history_without_passwords(por
     assert terminal("incrbyf\tk 1.5") == '"1.5"'
     assert terminal("CLIE\tGETN\t") == "(nil)"
     assert terminal("help client setname").startswith("CLIENT SETNAME connection-name")
+    assert terminal("help expire").startswith("EXPIRE key seconds [NX | XX | GT | LT]")
     for line in (
         "auth me hunter2",
         "HELLO 2 AUTH me hunter2",

@@ -15,6 +15,7 @@ from respkv.admin.client import ClientError
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error
 from respkv.cli.shell.session import Session
+from respkv.commands.core.syntax import for_manual
 from respkv.commands.core.table import all_specs, find
 from respkv.quoting import UnbalancedQuotesError, split_words
 from respkv.server.events.monitor import redacted
@@ -71,7 +72,7 @@ def _describe(words: Sequence[bytes]) -> str:
         return _HELP
     if words[1:]:
         spec = spec.subcommands.get(words[1].lower(), spec)
-    return f"{spec.name.replace('|', ' ').upper()} {spec.syntax}".rstrip() + f"\n{spec.summary}"
+    return f"{spec.name.replace('|', ' ').upper()} {for_manual(spec.syntax)}".rstrip() + f"\n{spec.summary}"
 
 
 def _run(session: Session, editor: _LineEditor, line: str, words: Sequence[bytes]) -> None:

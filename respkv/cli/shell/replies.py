@@ -33,7 +33,7 @@ def read_reply(stream: BufferedIOBase) -> Reply:
     line = stream.readline(_LINE_BYTES_MAX)
     kind, text = line[:1].decode("latin-1"), line[1:-2]
     if line and kind not in (STATUS, ERROR, STRING, VERBATIM, NULL, BOOLEAN, *_NUMBERS, *_AGGREGATES):
-        raise ValueError(f"a reply starts with {line[:20]!r}")
+        raise ValueError(f"a reply starts with {printable(line[:20].strip())}")
     if not line.endswith(b"\r\n"):
         raise EOFError
     if kind not in (STRING, VERBATIM, *_AGGREGATES):

@@ -155,3 +155,26 @@ def _named(lexeme: str) -> Argument:
     if not name or kind not in TYPES:
         name, kind = lexeme, lexeme if lexeme in TYPES else "string"
     return Argument(name, kind, key_spec=0 if kind == "key" else None)
+
+
+def for_manual(text: str) -> str:
+    """Converts a syntax string to the notation of Redis's manual."""
+    return " ".join(map(_formatted, parse(text)))
+
+
+def _formatted(argument: Argument, *, is_delimited: bool = False) -> str:
+    """Formats one argument. `is_delimited` means that it stands between the bars of a list of alternatives."""
+    if argument.type == "oneof":
+        value = " | ".join(_formatted(each, is_delimited=True) for each in argument.arguments)
+        if argument.token or argument.is_multiple or not (argument.is_optional or is_delimited):
+            value = f"<{value}>"
+    elif argument.type == "block":
+        value = " ".join(map(_formatted, argument.arguments))
+    else:
+        value = "" if argument.type == "pure-token" else argument.name
+    text = f"{argument.token} {value}".strip() or '""'  # MIGRATE has an empty token
+    if argument.is_multiple and argument.type == "oneof":
+        text += " ..."
+    elif argument.is_multiple:
+        text += f" [{text if argument.is_multiple_token else value} ...]"
+    return f"[{text}]" if argument.is_optional else text

@@ -195,7 +195,7 @@ def set_address(cluster_map: ClusterMap, view: ReportView, *, node: Node) -> Dec
     warnings = _take_address(cluster_map, view, node)
     nodes = (node if each.id == node.id else each for each in topology.nodes)
     line = f"change the address of {node.id} from {_describe(topology.node(node.id))} to {_describe(node)}"
-    if view.is_alive(node.id):
+    if view.is_alive(node.id) and view.reports.get(node.id, Report()).moved_to != node:
         warnings.append(
             f"node {node.id} is running, and this does not change where it listens: unless it already has the client"
             f" address {node.address}, restart it there"
