@@ -82,11 +82,19 @@ def _is_served(world: World, shard: int, name: str, victim: SimNode) -> bool:
         return True
     if name not in world.cluster_map.node_ids:  # it has yet to join, which needs a majority of shard 0
         return True
-    voters = set(world.cluster_map.placement[shard] if leader is None else leader.group.configuration.voters)
-    healthy = {replica.node for replica in world.replicas_of(shard) if replica.group.votes} - {victim.name}
-    if 2 * len(voters & healthy) <= len(voters):  # a small shard, or one with a lost machine or disk
+    if not _has_healthy_majority(world, shard, victim):
         return True
+    if leader is not None and leader.machine.locks.are_held and not _has_healthy_majority(world, 0, victim):
+        return True  # only shard 0 can report the outcome of its round
     if leader is None or leader.node == victim.name or not is_written(world, name, b"SET", [shard]):
         return False
     world.event_log.counts["writable despite a degraded node"] += 1
     return True
+
+
+def _has_healthy_majority(world: World, shard: int, victim: SimNode) -> bool:
+    """False for a small shard, or one with a lost machine or disk."""
+    leader = world.leader_of(shard)
+    voters = set(world.cluster_map.placement[shard] if leader is None else leader.group.configuration.voters)
+    healthy = {replica.node for replica in world.replicas_of(shard) if replica.group.votes} - {victim.name}
+    return 2 * len(voters & healthy) > len(voters)
