@@ -109,7 +109,8 @@ class PacedHandshake(asyncio.BufferedProtocol):
 
     @property
     def has_departed(self) -> bool:
-        return self._transport.is_closing() or platform.has_hung_up(self._transport.get_extra_info("socket").fileno())
+        sock = self._transport.get_extra_info("socket")  # a cancelled `attach` removes it without `is_closing`
+        return sock is None or self._transport.is_closing() or platform.has_hung_up(sock.fileno())
 
     def step(self) -> None:
         """Passes the waiting input to the TLS layer."""

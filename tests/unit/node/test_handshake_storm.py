@@ -16,8 +16,9 @@ import uvloop
 
 from respkv.config import Live, load
 from respkv.net import tls
+from respkv.net.handshakes import attach
 from respkv.net.pending import PendingConnections
-from respkv.net.tls_steps import SLICE_S_MAX, SLICE_S_MIN
+from respkv.net.tls_steps import SLICE_S_MAX, SLICE_S_MIN, StepQueue
 from respkv.node.listeners import ClientListeners
 from tests.support.certificates import Authority
 from tests.support.clock import LONG_S
@@ -228,3 +229,33 @@ async def test_the_time_limit_of_a_handshake_runs_only_while_it_waits_for_the_cl
     assert [deadline.when() for deadline in deadlines].count(None) == CLIENTS - site.steps.total() > 0
     await site.run_until(lambda: site.steps.total() == CLIENTS)
     assert all(deadline.when() for deadline in deadlines)
+
+
+def test_a_handshake_that_is_cancelled_at_any_point_does_not_stop_the_queue(tmp_path: Path) -> None:
+    """A listener cancels one when it closes, and when a new connection displaces it."""
+    site, errors = Site(tmp_path), []
+    context, steps = tls.for_clients(site._config), StepQueue(lambda: 0.0)
+
+    def begin(listener: socket.socket) -> tuple[Client, asyncio.Task[None]]:
+        client = Client(socket.create_connection(listener.getsockname()), site._dials)
+        site.callback(client.sock.close)
+        client.advance()
+        return client, asyncio.create_task(attach(asyncio.Protocol(), listener.accept()[0], context, LONG_S, steps))
+
+    async def run(listener: socket.socket) -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _loop, error: errors.append(error))
+        for iterations in range(1, 8):
+            _, task = begin(listener)
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        client, task = begin(listener)
+        while not (task.done() or errors):
+            client.advance()
+            await asyncio.sleep(0)
+        assert errors == []
+        await task
+
+    with site, socket.create_server((HOST, 0)) as listener:
+        uvloop.run(run(listener))
