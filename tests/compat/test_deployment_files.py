@@ -351,7 +351,7 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
         wait_until(lambda: ("respkv_change_progress_ratio", frozenset()) in served(), "the change is reported")
         assert assumed - served() == set()
         drawn = set(re.findall(r"(?:respkv|process)_\w+", (ROOT / "conf/grafana.json").read_text()))
-        assert drawn - {name for name, _ in served()} == set()
+        assert drawn - {name for name, _ in served()} == {"respkv_follower_round_trip_seconds"}  # n2 has no replica
 
 
 @pytest.mark.parametrize("name", ["systemd", "systemd-backup", "systemd-standby"])
