@@ -140,7 +140,8 @@ def _await_newest_version(world: World) -> None:
     def is_raised() -> bool:
         return all(node.core.maps.current.version == NEWEST_VERSION for node in world.nodes.values())
 
-    world.run_until(is_raised, final_checks.RECOVERY_S, "the new cluster has raised its version")
+    # With the smallest chunks, the map takes hundreds of entries, each of which a slow disk must sync.
+    world.run_until(is_raised, 2 * final_checks.RECOVERY_S, "the new cluster has raised its version")
 
 
 def _inject_faults(world: World, operator: Operator) -> None:
