@@ -20,9 +20,12 @@ class NodeB:
     def __init__(self) -> None:
         self.members, self.links = [], set()
         self.selection = MasterSelection("b", 102, 0)
-        self.topology = SimpleNamespace(redis_id=str.upper, node=lambda node: SimpleNamespace(port=PORTS[node]))
+        self.topology = SimpleNamespace(redis_id=str.upper)
         router = SimpleNamespace(node="b", topology=self.topology, is_reachable=self.links.__contains__)
-        endpoints = SimpleNamespace(of=lambda _node, _client: SimpleNamespace(ip="h", hostname=""))
+        endpoints = SimpleNamespace(
+            of=lambda _node, _client: SimpleNamespace(ip="h", hostname=""),
+            node=lambda node: SimpleNamespace(port=PORTS[node]),
+        )
         self.records = SentinelRecords("m", router, endpoints, self.selection, stopped_clock())
         self.members += ["a", "b", "c"]
         self.connect("a", since_ms=1)
