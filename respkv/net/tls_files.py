@@ -48,7 +48,7 @@ def reload_problem(path: Path) -> str:
 
 def pem_problem(data: bytes, kind: str) -> str:
     """Returns why a file's `data` has no PEM block of this `kind`, as in "is empty", or "" if it has one."""
-    if re.search(rb"-----BEGIN [A-Z0-9 ]*%b-----\r?\n" % kind.encode(), data):
+    if re.search(rb"-----BEGIN [A-Z0-9 ]*%b-----[ \t\r]*\n" % kind.encode(), data):
         return ""
     if data.startswith((b"\x30\x81", b"\x30\x82")):
         tool = "x509" if kind == "CERTIFICATE" else "pkey"

@@ -164,6 +164,12 @@ def test_setting_an_unchanged_path_reloads_the_files_or_fails(node: Node, option
     assert node.poll() == []
 
 
+def test_the_tools_accept_blanks_after_a_pem_header(node: Node) -> None:
+    for file in FILES:
+        file.write_bytes(file.read_bytes().replace(b"-----\n", b"----- \n"))
+    assert Address("localhost", 7000).of_node(node.live.config).tls is not None
+
+
 def test_an_empty_ca_file_is_named_at_the_start(node: Node) -> None:
     CA.write_bytes(b"")
     with pytest.raises(ConfigError, match=r"tls-ca-cert-file.*it is empty"):
