@@ -17,6 +17,7 @@ from respkv.keyspace.system import bucket_of
 from respkv.reply import RespError
 from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.protocol.large_values import split_columns
+from respkv.shard.protocol.operations import can_read
 from respkv.shard.protocol.runs import Ops, Puts, Run
 from respkv.storage.fetching import Fetch
 from respkv.storage.record import encode_puts
@@ -103,6 +104,14 @@ class ClientBatch:
     def is_divisible(self) -> bool:
         """Whether an execution may end in the middle of the batch."""
         return (self.origin is None or self.may_be_cut) and not self.body
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether a forwarded batch only reads, and no later command of its clients is under way.
+
+        The leader may leave it out of the log, so a node that loses the response must send it again.
+        """
+        return self.may_be_cut and all(type(run) is Ops and all(map(can_read, run.commands)) for run in self.runs)
 
     @property
     def replies_min(self) -> int:

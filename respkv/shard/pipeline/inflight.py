@@ -181,7 +181,7 @@ class ForwardedBatch:
 
     @property
     def may_retry(self) -> bool:
-        return not (self.is_overtaken or self.is_overdue)
+        return not self.is_overdue and (not self.is_overtaken or self.batch.is_repeatable)
 
     @property
     def delays_later_writes(self) -> bool:

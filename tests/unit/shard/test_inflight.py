@@ -6,6 +6,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+import respkv.commands  # noqa: F401 - fills the table
 from respkv import errors
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
@@ -150,6 +151,18 @@ def test_a_lost_batch_is_not_retried_after_a_later_one_was_applied(replies):
     node.inflight.complete_forwarded(2, replies)
     node.happen("term")
     assert (first.replies, node.inflight.queue) == ([NOT_RETRIED], [])
+
+
+@pytest.mark.parametrize(("command", "is_retried"), [(b"HGETALL", True), (b"INCR", False)])
+def test_reads_that_the_log_may_omit_are_retried_after_a_later_batch_was_applied(command, is_retried):
+    node = Node()
+    first, _ = node.forward(1), node.forward(2)
+    batch = node.inflight.forwards[1].batch
+    batch.runs, batch.may_be_cut = [Ops([[command, b"a"]])], True
+    node.happen("link")
+    node.inflight.complete_forwarded(2, encode_replies([1]))
+    node.happen("term")
+    assert (first.replies, node.inflight.queue) == (([], [batch]) if is_retried else ([NOT_RETRIED], []))
 
 
 def test_a_batch_that_outlasts_several_leaders_eventually_fails():
