@@ -122,11 +122,8 @@ class Elections:
 
     @property
     def is_deferred(self) -> bool:
-        """Whether the election timeout has passed, but the extension that a peer asked for has not.
-
-        A leader has no election timeout. Its deadline is left from its campaign, and may still lie ahead.
-        """
-        return self._is_timeout_extended and (self._core.leader or self._core.election_deadline <= self._core.now())
+        """Whether a follower's election timeout has passed, but the extension that a peer asked for has not."""
+        return self._is_timeout_extended and self._core.election_deadline <= self._core.now()
 
     @property
     def _sticky(self) -> bool:
