@@ -36,7 +36,7 @@ PROGRAMS = {
     "node jobs.mjs": "bullmq connect-redis ioredis ioredis-cluster keyv node-redis rate-limiter-flexible socket.io",
     "ruby jobs.rb": "redis_rb sidekiq",
     "php jobs.php": "phpredis phpredis_sessions predis",
-    "go": "go-redis redigo",
+    "go": "asynq directory go-redis redigo",
 }
 
 OF_CLUSTERS = "cluster"

@@ -25,6 +25,8 @@ func same(found, wanted int64, err error) error {
 }
 
 var jobs = map[string]func(address string) step{
+	"asynq":     asynqJobs,
+	"directory": directoryJobs,
 	"go-redis": func(address string) step {
 		ctx := context.Background()
 		client := goredis.NewClient(&goredis.Options{Addr: address})
