@@ -6,8 +6,8 @@ It replaces the threads and the connections of `respkv.admin.backup.archiver`. A
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -209,3 +209,12 @@ def entry_times(archive: Archive, period: Period) -> list[int]:
     blocks = (block for log, _ in period.logs for block in archive.read_log(log.name)[1])
     times = {entry.time_us for block in blocks for entry in block.entries()}
     return sorted(each for each in times if period.from_us <= each < period.until_us)
+
+
+@contextmanager
+def archived(shards: int = 3, **ahead_s: float) -> Iterator[tuple[Sim, SimArchiver]]:
+    with Sim(shards=shards) as sim:
+        set_clocks(sim, **ahead_s)
+        archiver = SimArchiver(sim)
+        archiver.catch_up(2)  # so that the cut raises no later time
+        yield sim, archiver

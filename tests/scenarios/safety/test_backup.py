@@ -5,28 +5,16 @@ Node `a` leads shard 0, which has the key `{a}`. Likewise, `b` leads shard 1 wit
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from itertools import groupby
 
 import pytest
 
-from tests.sim.archiver import SimArchiver, entry_times, period_of, restore, set_clocks, unbounded
-from tests.sim.cluster import Sim
+from tests.sim.archiver import SimArchiver, archived, entry_times, period_of, restore, unbounded
 from tests.sim.mutations import finds
 from tests.sim.slot_moves import Handovers, begin_move, finish_move
 
 pytestmark = pytest.mark.slow
-
-
-@contextmanager
-def archived(shards: int = 3, **ahead_s: float) -> Iterator[tuple[Sim, SimArchiver]]:
-    with Sim(shards=shards) as sim:
-        set_clocks(sim, **ahead_s)
-        archiver = SimArchiver(sim)
-        archiver.catch_up(2)  # so that the cut raises no later time
-        yield sim, archiver
 
 
 def states(archiver: SimArchiver) -> list[str]:

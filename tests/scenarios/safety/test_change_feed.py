@@ -8,8 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from respkv.shard.migration.dropper import Dropper
-from tests.scenarios.safety.test_backup import archived
-from tests.sim.archiver import SimArchiver, period_of, restore
+from tests.sim.archiver import SimArchiver, archived, period_of, restore
 from tests.sim.backup_readers import Readers
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds

@@ -23,7 +23,7 @@ from tests.sim.workloads.effect_order import Action, Inbox, Pipeline, Subscripti
 from tests.sim.workloads.job_queues import JobQueue
 from tests.sim.workloads.message_order import Request, Session
 from tests.sim.world import World
-from tests.unit.harness.test_linearizable import op
+from tests.support.histories import op
 
 
 @pytest.fixture

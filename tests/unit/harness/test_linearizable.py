@@ -3,24 +3,15 @@
 from __future__ import annotations
 
 from itertools import permutations
-from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.sim.checks import model
-from tests.sim.checks.linearizable import FOREVER, History, Operation, check
+from tests.sim.checks.linearizable import History, Operation, check
 from tests.sim.checks.model import Failure
-
-
-def op(text: str, invoked: float, completed: float = FOREVER, reply: Any = None, session: Any = None) -> Operation:
-    """Builds an operation, as in `op("SET k v", 1, 2, "OK")`. Without `completed`, its outcome is unknown."""
-    operation = Operation(0, tuple(text.encode().split()), invoked, session)
-    if completed != FOREVER:
-        operation.complete(completed, reply)
-    return operation
-
+from tests.support.histories import op
 
 FINE = {
     "nothing": [],

@@ -7,33 +7,15 @@ Work is counted in executed lines of Python. A call into C, such as a dict resiz
 from __future__ import annotations
 
 import random
-import sys
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
 from respkv.keyspace.victims import keys_bytes, victims
+from tests.support.line_counts import lines_of
 from tests.support.one_shard import OneShard
 
 FEW, MANY = 5000, 30_000
-
-
-def lines_of(step: Callable[[], object]) -> int:
-    """Returns the number of lines that `step` executes."""
-    count, previous = 0, sys.gettrace()
-
-    def trace(*_: object) -> Any:
-        nonlocal count
-        count += 1
-        return trace
-
-    sys.settrace(trace)
-    try:
-        step()
-    finally:
-        sys.settrace(previous)
-    return count
 
 
 def fill(shard: OneShard, numbers: range, prefix: bytes) -> None:

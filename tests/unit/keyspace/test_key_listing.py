@@ -17,8 +17,8 @@ from respkv.storage.bitcask import deadlines
 from respkv.storage.rocksdb import listing as rocksdb_listing
 from respkv.storage.rocksdb.database import Database
 from respkv.tunables import Tunables
+from tests.support.line_counts import lines_of
 from tests.support.one_shard import NOW_MS, OneShard
-from tests.unit.keyspace.test_key_count_costs import lines_of
 
 
 @pytest.fixture(params=["bitcask", "rocksdb"])

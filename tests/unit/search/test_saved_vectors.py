@@ -14,8 +14,8 @@ import usearch
 from pyroaring import BitMap
 
 from respkv.search.index.vectors import Vectors, image, open_vectors, saved
+from tests.support.hnsw import ALL, Observed, build, points, recall
 from tests.support.vectors import blob, finish_upkeep, no_check, put, vector_field
-from tests.unit.search.test_hnsw import ALL, Observed, build, points, recall
 
 
 def restored(vectors: Observed, parts: Iterable[bytes] | None = None, numbers: BitMap = ALL) -> Observed:
