@@ -20,8 +20,8 @@ from tests.bench import peers
 from tests.bench.background import JOB_S, fill, verify
 from tests.bench.driver import DriverError, Load
 from tests.bench.machine import disk_counts
-from tests.bench.maintenance import ping
 from tests.bench.peers import Target
+from tests.bench.probes import ping
 from tests.bench.processes import PeerError, wait_for_idle_disk
 from tests.bench.runs import Bench
 from tests.bench.sharding import markdown

@@ -22,8 +22,8 @@ from typing import Any
 
 import numpy as np
 
-from tests.bench.maintenance import ping, private_bytes
 from tests.bench.peers import Target, start_respkv_single
+from tests.bench.probes import ping, private_bytes
 from tests.bench.processes import cpu_seconds
 from tests.bench.wire import COMMANDS_PER_BATCH, Command, ask, ask_info, pipeline, round_trips
 from tests.support.cluster import wait_until

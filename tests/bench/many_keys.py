@@ -1,4 +1,4 @@
-"""Measures nodes with many keys: the cost of a packed keydir, and a rehearsal of the operation of a large cluster.
+"""Rehearses the operation of a cluster with many keys.
 
 The rehearsal is a rolling restart, a kill and a node replacement, under steady writes. Its keys and values are
 functions of a key's number, and the writer repeats each batch until it is acknowledged. The number of batches is
@@ -11,7 +11,6 @@ import itertools
 import json
 import os
 import shutil
-import statistics
 import subprocess
 import sys
 import threading
@@ -19,7 +18,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -30,11 +29,8 @@ import hiredis
 from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.overview import gather
 from respkv.admin.summary import check
-from respkv.tunables import Tunables
-from tests.bench.driver import Driver, DriverError, Load
 from tests.bench.processes import cpu_seconds, last_line, memory_bytes
-from tests.bench.sharding import markdown
-from tests.support.cluster import ROOT, NodeProcess, TestCluster, environment, running_cluster, wait_until
+from tests.support.cluster import ROOT, NodeProcess, TestCluster, environment, running_cluster
 
 OPTIONS = {"LOG_FORMAT": "json", "ELECTION_TIMEOUT_MS": "2000", "CLUSTER_TIMEOUT_MS": "20000"}  # for a busy machine
 STEP_S = 4 * 3600.0  # the limit of each wait
@@ -419,83 +415,3 @@ def _keep_logs(cluster: TestCluster, logs: Path) -> None:
         counts = Counter(each["event"] for each in _events(node) if each["level"] not in ("debug", "info"))
         _say(f"{node.name} warned of: {', '.join(f'{name} ({count})' for name, count in counts.items()) or 'nothing'}")
     _say(f"the logs are in {logs}")
-
-
-# -- the cost of packing
-
-PREFIX = "session:0123456789abcdef"  # with the load generator's key, 40 bytes
-IDLE_S = 1.5  # longer than the pause between two maintenance passes
-IDLE_CPU_SHARE = 0.1  # of one core, for both nodes
-UNPACKED = Tunables(keydir_unpacked_keys_max=1 << 40)
-PACKED = Tunables(keydir_unpacked_keys_max=0, keydir_small_table_keys=0)
-NEW_KEYS = Load(f"SET {PREFIX}%n %v EX {TTL_S}", 16, value_bytes=32, seconds=STEP_S, requests=4000)
-PACKING_LOADS = {
-    "`GET`": replace(NEW_KEYS, command=f"GET {PREFIX}%k", pipeline=1, requests=1500),
-    "`SET`": replace(NEW_KEYS, command=f"SET {PREFIX}%k %v", pipeline=1, requests=1500),
-    "Pipelined `GET`": replace(NEW_KEYS, command=f"GET {PREFIX}%k"),
-    "Pipelined `SET`": replace(NEW_KEYS, command=f"SET {PREFIX}%k %v"),
-    "Pipelined `SET EX`": replace(NEW_KEYS, command=f"SET {PREFIX}%k %v EX {TTL_S}"),
-    "Pipelined `SET` of new keys": replace(NEW_KEYS, command=f"SET {PREFIX.upper()}%n %v"),
-    "Pipelined `SET EX` of new keys": NEW_KEYS,
-}
-
-
-def packing_table(directory: Path, driver: Driver, keys: int, rounds: int) -> str:
-    """Compares two nodes that start from the same files, of which one packs its keydir. Raises DriverError."""
-    with (
-        running_cluster(directory / "unpacked", 1, 1, start=False, tunables=UNPACKED) as unpacked,
-        running_cluster(directory / "packed", 1, 1, start=False, tunables=PACKED) as packed,
-    ):
-        nodes = [*unpacked.nodes, *packed.nodes]
-        for node in nodes:
-            node.options = {**OPTIONS, "VERIFY_INTERVAL_S": "0"}
-        unpacked.start()
-        _cpu_us(driver, nodes[0], replace(NEW_KEYS, pipeline=250, connections=4, requests=keys))
-        nodes[0].stop(STEP_S)
-        own_files = shutil.ignore_patterns("respkv.*")  # the configuration has the node's ports
-        shutil.copytree(nodes[0].directory, nodes[1].directory, ignore=own_files, dirs_exist_ok=True)
-        start_us = []
-        for node in nodes:
-            node.start()
-            wait_until(node.answers, "the node has loaded its keys", STEP_S)
-            start_us.append([1e6 * cpu_seconds([node.pid]) / keys])
-        rows = [_packing_row("Start, per key", *start_us)]
-        for title, load in PACKING_LOADS.items():
-            wait_until(partial(_are_idle, nodes), "the nodes have ended their background work", STEP_S)
-            # A seed of its own keeps each load from finding its keys in the cache of values.
-            seeded = replace(load, keyspace=keys, seed=len(rows) * rounds)
-            rows.append(_packing_row(title, *_alternate(driver, nodes, seeded, rounds)))
-    title = f"Microseconds of CPU time with {keys:,} keys, as medians of {rounds} rounds"
-    return markdown(title, ["", "Dictionaries", "Packed", "Ratio", "Its quartiles"], rows)
-
-
-def _are_idle(nodes: list[NodeProcess]) -> bool:
-    pids = [node.pid for node in nodes]
-    before_s = cpu_seconds(pids)
-    time.sleep(IDLE_S)
-    return cpu_seconds(pids) - before_s < IDLE_CPU_SHARE * IDLE_S
-
-
-def _alternate(driver: Driver, nodes: list[NodeProcess], load: Load, rounds: int) -> Iterable[list[float]]:
-    """Returns the costs on each node. The nodes take turns, so that a change of the machine's speed affects both."""
-    costs: dict[NodeProcess, list[float]] = {node: [] for node in nodes}
-    for number in range(rounds):
-        turn = replace(load, seed=load.seed + number, first=load.keyspace + number * load.requests)
-        for node in reversed(nodes) if number % 2 else nodes:
-            costs[node].append(_cpu_us(driver, node, turn))
-    return costs.values()
-
-
-def _cpu_us(driver: Driver, node: NodeProcess, load: Load) -> float:
-    """Runs `load`, and returns the node's CPU time per command."""
-    before_s = cpu_seconds([node.pid])
-    sample = driver.run(node.port, replace(load, server_pid=node.pid))
-    if problems := sample.problems():
-        raise DriverError(problems[0])
-    return 1e6 * (cpu_seconds([node.pid]) - before_s - sample.setup_cpu_s) / sample.commands
-
-
-def _packing_row(title: str, unpacked_us: list[float], packed_us: list[float]) -> list[str]:
-    ratios = sorted(packed / unpacked for unpacked, packed in zip(unpacked_us, packed_us, strict=True))
-    medians = (f"{statistics.median(each):.2f}" for each in (unpacked_us, packed_us, ratios))
-    return [title, *medians, f"{ratios[len(ratios) // 4]:.2f} to {ratios[3 * len(ratios) // 4]:.2f}"]

@@ -89,12 +89,6 @@ class Bench:
             with self._scratch(), ExitStack() as servers:
                 self._measure_group(group, results, servers)
 
-    def sustain(self, row: Row, runs: int) -> list[Sample]:
-        """Runs `load` `runs` times back to back without restarting `row`."""
-        with self._scratch(), row.start(self.directory) as target:
-            fill_keys(target.port, range(self.load.keyspace), self.load.value_bytes)
-            return [self.driver.run(target.port, replace(self.load, seed=run)) for run in range(runs)]
-
     def prepare(self, results: Results, row: Row, target: Target, cleanup: ExitStack) -> None:
         """Loads the scripts and keys that the cells need into a new system. `cleanup` is closed with the group."""
         if any("EVALSHA" in cell.command for cell in results.cells):  # version 0.1.0 has no scripts

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import hiredis
 import pytest
 
-from tests.bench import background, cold, documents, etcd, many_keys, peers, redis_benchmark, steps
+from tests.bench import background, cold, documents, etcd, peers, redis_benchmark, steps
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.cli.cost import measure_requests
@@ -404,13 +404,3 @@ def test_the_default_tests_are_compared_with_redis_in_their_usual_order(capsys: 
     assert "-P 16" in header[4]
     assert [row[0].strip() for row in rows] == ["`SET`", "`LRANGE_100`", "**Geometric mean**"]
     assert all(" to " in row[3] and " to " in row[6] for row in rows)
-
-
-# ---- the cost of packing ----
-
-
-def test_a_packed_keydir_is_compared_with_dictionaries(driver: Driver, tmp_path: Path) -> None:
-    table = many_keys.packing_table(tmp_path, driver, keys=2000, rounds=1)
-    _, _, *rows = (line.split("|")[1:-1] for line in table.splitlines() if line.startswith("|"))
-    assert [row[0].strip() for row in rows] == ["Start, per key", *many_keys.PACKING_LOADS]
-    assert all(float(row[3]) > 0 for row in rows)

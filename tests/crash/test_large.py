@@ -13,7 +13,7 @@ import pytest
 import redis
 
 from respkv.tunables import Tunables
-from tests.bench.large import Content, Pauses, bystanders, check_get, send_set
+from tests.crash.large_values import Content, bystanders, check_get, send_set
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STABLE_LEADERS, NodeProcess, TestCluster, running_cluster
 
 pytestmark = pytest.mark.campaign
@@ -41,14 +41,14 @@ def test_a_large_value_is_written_and_read_through_any_node_while_others_are_ser
 ) -> None:
     key, content = cluster.keys_of_shard(1, 1, through)[0], Content(BYTES, 1)
     writer = cluster.leader(1) if through == "leader" else cluster.followers(1)[0]
-    pauses, before = Pauses(), terms(cluster)
-    with bystanders(cluster, pauses, [0, 2]):
+    errors, before = list[str](), terms(cluster)
+    with bystanders(cluster, errors, [0, 2]):
         with writer.connect(TIMEOUT_S) as sock:
             send_set(sock, key, content)
         for node in cluster.nodes:
             with node.connect(TIMEOUT_S) as sock:
                 check_get(sock, key, content)
-    assert pauses.errors == []  # so no command waited longer than cluster-timeout-ms
+    assert errors == []  # so no command waited longer than cluster-timeout-ms
     assert terms(cluster) == before  # no leader was lost
     cluster.assert_replicas_equal()
 

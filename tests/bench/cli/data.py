@@ -8,7 +8,7 @@ from typing import Annotated
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 
-from tests.bench import bloom, cold, collections, documents, engines, machine, maintenance
+from tests.bench import bloom, cold, documents, engines, machine
 from tests.bench.cli.common import (
     BUILD,
     app,
@@ -19,7 +19,6 @@ from tests.bench.cli.common import (
     require_file_path,
     scratch,
 )
-from tests.bench.collections import KINDS
 from tests.bench.driver import DriverError, Load
 from tests.support.page_cache import eviction_problem
 
@@ -76,24 +75,6 @@ def measure_cold(
     return print_tables([table], facts, bench.problems)
 
 
-@app.command
-def memory(*, keys: int = 1_000_000) -> int:
-    """Measure process memory per key and startup time: about half a minute.
-
-    Parameters
-    ----------
-    keys
-        Number of keys, of 20 bytes each.
-    """
-    with scratch() as directory:
-        figures = maintenance.memory_and_restart(directory, keys)
-    print(
-        f"{keys} keys of 20 bytes: {figures.bytes_per_key:.0f} bytes of process memory a key, "
-        f"serving {figures.restart_seconds:.1f} s after the start"
-    )
-    return 0
-
-
 @app.command(name="engines")
 def compare_engines(
     *,
@@ -136,24 +117,6 @@ def compare_engines(
             raise SystemExit(str(error)) from error
     print(", ".join(f"{name}: {value}" for name, value in facts.items()))
     return 1 if elections else 0
-
-
-@app.command(name="collections")
-def compare_collections(*, items: int = 1_000_000, only: str = ",".join(KINDS)) -> int:
-    """Compare the memory of large collections with redis-server, and measure command cost: 2 minutes per kind.
-
-    Parameters
-    ----------
-    items
-        Number of items per collection; for small hashes, the number of hashes.
-    only
-        Kinds of collections, separated by commas: hash, set, zset, list, hashes (small ones).
-    """
-    for name in only.split(","):
-        with scratch() as directory:
-            for line in collections.measure(directory, name, items):
-                print(line, flush=True)
-    return 0
 
 
 @app.command(name="documents")

@@ -4,7 +4,7 @@ from typing import Literal
 
 from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 
-from tests.bench import catchup, many_keys, scaling
+from tests.bench import many_keys, scaling
 from tests.bench.backup import BackupBench, choosing_table
 from tests.bench.cli.common import (
     BUILD,
@@ -17,7 +17,7 @@ from tests.bench.cli.common import (
     require_compiled_driver,
     scratch,
 )
-from tests.bench.driver import DriverError, Load, find_driver
+from tests.bench.driver import DriverError, Load
 from tests.bench.migration import MigrationBench
 from tests.bench.peers import REPOSITORY
 from tests.bench.plan import PROFILES, parse_options
@@ -186,44 +186,6 @@ def measure_standby(
         except (PeerError, ServerError, DriverError) as error:
             bench.problems.add(f"the benchmark stopped: {error}")
     return print_tables(printed, facts, bench.problems)
-
-
-@app.command(name="catchup")
-def measure_catchup(*, gib: PositiveFloat = 1.0, seconds: PositiveFloat = 15.0) -> int:
-    """Compare the latency at a third of peak load before and while a new replica is copied: about two minutes.
-
-    Parameters
-    ----------
-    gib
-        Size of the data, in values of 1000 bytes.
-    seconds
-        How long the latency is measured before the copy.
-    """
-    with scratch() as directory:
-        try:
-            result = catchup.measure(directory / "cluster", find_driver(directory), gib, seconds)
-        except DriverError as error:
-            raise SystemExit(str(error)) from error
-    print("\n".join(result.lines()))
-    return 1 if result.problems() else 0
-
-
-@app.command(name="packing")
-def measure_packing(*, keys: PositiveInt = 4_000_000, rounds: PositiveInt = 30) -> int:
-    """Compare the CPU time of commands on a packed keydir and on dictionaries. Prints a Markdown table.
-
-    Parameters
-    ----------
-    rounds
-        Number of short runs of each command on each of the two nodes.
-    """
-    with prepared(Load("", pipeline=1)) as (bench, facts):
-        require_compiled_driver(bench)
-        try:
-            table = many_keys.packing_table(bench.directory, bench.driver, keys, rounds)
-        except (PeerError, DriverError) as error:
-            raise SystemExit(str(error)) from error
-    return print_tables([table], facts, set())
 
 
 @app.command(name="many-keys")

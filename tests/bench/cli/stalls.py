@@ -6,32 +6,12 @@ from typing import Literal
 
 from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 
-from tests.bench import background, machine, maintenance, overload, steps
-from tests.bench import large as large_values
+from tests.bench import background, machine, overload, steps
 from tests.bench.cli.common import BUILD, app, choose, prepared, print_tables, require_compiled_driver, scratch
 from tests.bench.driver import DriverError
 from tests.bench.peers import REPOSITORY
 from tests.bench.processes import PeerError
 from tests.bench.wire import ServerError
-
-
-@app.command
-def latency(*, gib: float = 1.0) -> int:
-    """PING one node while it merges: about a minute.
-
-    Parameters
-    ----------
-    gib
-        Size of the data before merging; 60 % of it are dead.
-    """
-    with scratch() as directory:
-        quiet, busy, seconds = maintenance.merge_latency(directory, gib)
-    for name, figures in (("idle", quiet), (f"merging {gib:g} GiB ({seconds:.0f} s)", busy)):
-        print(
-            f"PING {name}: p50 {figures.p50_ms:.2f} ms, p99 {figures.p99_ms:.2f} ms, "
-            f"max {figures.max_ms:.2f} ms of {figures.count}"
-        )
-    return 0
 
 
 @app.command(name="background")
@@ -106,35 +86,6 @@ def measure_overload(
                 problems.add(f"{row.title}: {error}")
     with scratch() as directory:
         return print_tables([""], machine.describe(directory), problems)
-
-
-@app.command
-def large(*, mib: int = 512) -> int:
-    """SET and GET one large value through every node of a cluster of three: about two minutes.
-
-    Parameters
-    ----------
-    mib
-        Size of the value.
-    """
-    failed = False
-
-    def report(step: large_values.Step) -> None:
-        nonlocal failed
-        failed = failed or step.leaders_changed or bool(step.pauses.errors)
-        peak = max(step.peak_bytes.values()) / (mib << 20)
-        print(
-            f"{step.what}: {step.seconds:.1f} s; longest pause of other shards {step.pauses.worst('shard'):.2f} s, of "
-            f"PING {step.pauses.worst('ping'):.2f} s; memory of a node up to {peak:.1f} times the value; "
-            f"{'LEADERS CHANGED' if step.leaders_changed else 'no leader changed'}",
-            flush=True,
-        )
-        for error in step.pauses.errors:
-            print(f"    {error}")
-
-    with scratch() as directory:
-        large_values.measure(directory / "large", mib << 20, report)
-    return 1 if failed else 0
 
 
 @app.command(name="steps")

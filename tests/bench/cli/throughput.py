@@ -4,7 +4,6 @@ import json
 import sys
 import time
 from pathlib import Path
-from statistics import median
 from typing import Annotated, Literal
 
 from cyclopts import Parameter
@@ -35,7 +34,7 @@ from tests.bench.cli.common import (
     require_file_path,
     scratch,
 )
-from tests.bench.driver import DriverError, Load, find_driver
+from tests.bench.driver import DriverError, Load
 from tests.bench.plan import (
     CELLS,
     COMMANDS,
@@ -49,7 +48,7 @@ from tests.bench.plan import (
     parse_options,
     side_by_side,
 )
-from tests.bench.runs import Bench, Results
+from tests.bench.runs import Results
 from tests.bench.table import build_command_table, build_report, build_table, summarize_cpu
 
 WIDTH_WITHOUT_TERMINAL = 130
@@ -318,33 +317,6 @@ def compare_commands(
     if json_file is not None:
         json_file.write_text(json.dumps(reports, indent=2) + "\n")
     return status
-
-
-@app.command
-def sustained(*, seconds: int = 60, only: str = "respkv-1n,redis,respkv-3n1s") -> int:
-    """Measure sustained SET throughput while files fill up, get hint files and are merged: a minute per row.
-
-    Parameters
-    ----------
-    seconds
-        How long each row is loaded, with SETs at pipeline 16.
-    only
-        Names of rows, as for set-get.
-    """
-    with scratch() as directory:
-        driver = find_driver(directory)
-        for row in _choose_rows(only):
-            load = Load(COMMANDS["set"], pipeline=16, seconds=1.0, wait_replicas=row.wait_replicas)
-            samples = Bench(driver, load, directory / "row", lambda _: None).sustain(row, seconds)
-            rates, p99s_ms = [sample.rps for sample in samples], [sample.p99_ms for sample in samples]
-            print(
-                f"{row.title}, SET p16 for {seconds} s: {median(rates[: seconds // 6]):,.0f}/s in the first sixth, "
-                f"{median(rates[seconds // 2 :]):,.0f}/s in the second half, {min(rates):,.0f}/s in the slowest second "
-                f"({min(rates) / median(rates):.2f} of the median); p99 {median(p99s_ms):.0f} ms, "
-                f"{max(p99s_ms):.0f} ms in the worst second",
-                flush=True,
-            )
-    return 0
 
 
 def _print(results: Results, table: Table) -> int:
