@@ -91,14 +91,18 @@ def test_a_leader_at_maxclients_keeps_its_clients(tmp_path: Path) -> None:
 def test_tls_clients_reach_the_leader(tmp_path: Path, checked: str) -> None:
     authority = Authority(tmp_path)
     certificate, key = authority.issue("node")
-    options = {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key), "TLS_AUTH_CLIENTS": "no"}
+    options = {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key)}
+    options["TLS_CA_CERT_FILE"] = str(authority.file)
+    client = tmp_path / "both.pem"
+    client.write_text("".join(file.read_text() for file in authority.issue("client")))
+    tls = {"ssl": True, "ssl_ca_certs": str(authority.file), "ssl_certfile": str(client)}
     with running_cluster(tmp_path / "data", shards=1, start=False, **options) as cluster:
         ports = [free_ports(2) for _ in cluster.nodes]
         for node, port in zip(cluster.nodes, ports, strict=True):
             node.options |= {"TLS_PORT": str(port), "METRICS_PORT": str(port + 1)}
         cluster.start()
-        edits = {"    default-server": f"    default-server check-ssl ca-file {authority.file}"}
+        edits = {"    default-server": f"    default-server check-ssl ca-file {authority.file} crt {client}"}
         if checked == "metrics port":
             edits = {f":{port} check": f":{port} check port {port + 1}" for port in ports}
-        with running_haproxy(tmp_path, ports, edits, ssl=True, ssl_ca_certs=str(authority.file)) as proxy:
+        with running_haproxy(tmp_path, ports, edits, **tls) as proxy:
             proxy.wait_for_targets(cluster.nodes[0])
