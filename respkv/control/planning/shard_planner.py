@@ -46,8 +46,8 @@ _SLOWER = (
     " keys are on different shards; hash tags keep related keys on one shard"
 )
 _UNORDERED = (
-    "a pipeline's commands on different shards may take effect in another order, unless you have run"
-    " `respkv config set ordered-pipelines yes --rewrite` for each node"
+    "a pipeline's commands on different shards may take effect in another order, unless each node has"
+    " `ordered-pipelines = true` in its configuration; `respkv config set ordered-pipelines yes` avoids a restart"
 )
 
 
