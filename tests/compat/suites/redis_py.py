@@ -23,7 +23,7 @@ from pathlib import Path
 
 from tests.compat.suites.report import Outcome, missing, save, scripts, show
 from tests.compat.suites.tcl import FAST, known_commands
-from tests.support.cluster import CLUSTER_PORT_OFFSET, running_cluster, running_redis
+from tests.support.cluster import CLUSTER_PORT_OFFSET, free_ports, running_cluster, running_redis
 
 FILES = [
     "test_commands.py", "test_cluster.py", "test_cluster_transaction.py", "test_pipeline.py", "test_pubsub.py",
@@ -103,7 +103,8 @@ def main() -> None:
             options = FAST | dict(option.split("=", 1) for option in asked.set)
             with ExitStack() as stack:
                 port = asked.port
-                plain = stack.enter_context(running_cluster(Path(name, "plain"), 1, asked.shards, port=port, **options))
+                own = options | {"PEER_PORT": str(free_ports(1))}  # the default one is the cluster's first port
+                plain = stack.enter_context(running_cluster(Path(name, "plain"), 1, asked.shards, port=port, **own))
                 nodes = plain.nodes
                 if asked.cluster:
                     shape = {"nodes": asked.nodes, "replicas": asked.nodes, "port": CLUSTER_PORT - CLUSTER_PORT_OFFSET}
