@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Final
 
+from respkv import errors
 from respkv.commands.core.table import Spec
 from respkv.reply import RespError
 from respkv.server.metrics.histograms import LatencyHistogram
@@ -22,6 +23,7 @@ ERROR_CODE_LENGTH_MAX: Final = 256
 
 # Errors returned before execution. They count as rejected calls, not as failed calls.
 _REJECTIONS: Final = frozenset(("CLUSTERDOWN", "CROSSSLOT", "EXECABORT", "MISCONF", "MOVED", "NOAUTH", "NOPERM", "OOM"))
+_ABORTED: Final = errors.exec_abort()  # the exception: this EXEC has run, and found a rejected command
 
 
 class CommandStats:
@@ -86,7 +88,7 @@ class Stats:
         if spec is None:
             return
         stats = self.by_command[spec]
-        if not ran or (code in _REJECTIONS and not error.is_counted):
+        if not ran or (code in _REJECTIONS and not error.is_counted and error != _ABORTED):
             stats.rejected += 1
             stats.calls -= ran
         else:

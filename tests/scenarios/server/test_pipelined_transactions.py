@@ -41,3 +41,4 @@ def test_a_command_that_is_rejected_when_queued_is_counted_and_aborts_the_transa
     assert ["QUEUED" in reply for reply in replies[1:4]] == [True, False, True]
     assert replies[4].startswith("EXECABORT")
     assert b"cmdstat_set:calls=0,,,rejected_calls=1,failed_calls=0" in stats
+    assert b"cmdstat_exec:calls=1,,,rejected_calls=0,failed_calls=1" in stats
