@@ -4,6 +4,7 @@
 - Not applied: it was never proposed, or was refused, or an entry of a later term was applied first. The batch is
   retried until its deadline; then its clients get `-CLUSTERDOWN`. They get it at once if slots have moved since the
   batch was routed, or if a batch that had to follow it may have been applied, because a retry would reorder writes.
+  The latter does not apply to a batch that `is_repeatable`.
 - Unknown at the deadline: its clients get `-TIMEOUT`. The batch is never retried. If a caller has `on_overdue`, it
   stays in flight as an *overdue* batch, until that caller can be told whether it was applied.
 
@@ -517,9 +518,8 @@ class InFlightBatches:
 
     def remove_forwarded(self, request: int) -> ForwardedBatch:
         """Removes and returns a batch that may have been applied. The caller completes, fails or retries it."""
-        forward = self.forwards.pop(request)
-        self._overtake_earlier(forward)
-        return forward
+        self._overtake_earlier(self.forwards[request])
+        return self.forwards.pop(request)
 
     def _overtake_earlier(self, forward: ForwardedBatch) -> None:
         """Notes that `forward` may have been applied, so the earlier batches that it had to follow cannot be retried.
@@ -527,6 +527,8 @@ class InFlightBatches:
         That includes those whose link is up, because log entries overtake a large response.
         """
         for number, earlier in self.forwards.items():
+            if earlier is forward:  # a batch of reads that was sent after it has a lower sequence too
+                break
             if earlier.batch.sequence < forward.batch.sequence and number not in forward.batch.may_overtake:
                 earlier.is_overtaken = True
 

@@ -165,6 +165,17 @@ def test_reads_that_the_log_may_omit_are_retried_after_a_later_batch_was_applied
     assert (first.replies, node.inflight.queue) == (([], [batch]) if is_retried else ([NOT_RETRIED], []))
 
 
+def test_a_batch_of_reads_is_not_overtaken_by_one_that_was_sent_before_it():
+    node, reader = Node(), Client()
+    node.forward(1)
+    reads = ClientBatch([Ops([[b"HGETALL", b"a"]])], [(reader, 7)], [reader], DEADLINE, 5)
+    node.inflight.put_back([reads])  # as for a read that the leader has found too slow
+    node.inflight.forwarded(2, "a", TERM, -1)
+    node.inflight.complete_forwarded(1, encode_replies([1]))
+    node.happen("link term")
+    assert (reader.replies, node.inflight.queue) == ([], [reads])
+
+
 def test_a_batch_that_outlasts_several_leaders_eventually_fails():
     node = Node()
     client, inflight = node.queue(), node.inflight
