@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
 	"time"
@@ -33,8 +34,11 @@ func asynqJobs(address string) step {
 		}
 		for until := time.Now().Add(patience); time.Now().Before(until); time.Sleep(100 * time.Millisecond) {
 			task, err := inspector.GetTaskInfo(queued.Queue, queued.ID)
+			if errors.Is(err, asynq.ErrTaskNotFound) || errors.Is(err, asynq.ErrQueueNotFound) {
+				return fmt.Errorf("wrong loss of task %d: %w", number, err)
+			}
 			if err != nil {
-				return fmt.Errorf("looking up a task: %w", err)
+				return err
 			}
 			if task.State == asynq.TaskStateCompleted {
 				if string(task.Result) != strconv.Itoa(2*number) {

@@ -48,8 +48,9 @@ func (d directory) create(name string) error {
 	return err
 }
 
-// check verifies that the files exist, and that the directory agrees with both of its counters.
-func (d directory) check(names ...string) error {
+// check verifies that the files exist, that the directory agrees with both of its counters, and that it has at least as
+// many files as were acknowledged.
+func (d directory) check(acknowledged int64, names ...string) error {
 	for _, name := range names {
 		found, err := d.client.Eval(d.ctx, lookUp, []string{"entries"}, name).Text()
 		if err != nil && !errors.Is(err, goredis.Nil) {
@@ -64,6 +65,9 @@ func (d directory) check(names ...string) error {
 	if _, err := pipe.Exec(d.ctx); err != nil {
 		return err
 	}
+	if entries.Val() < acknowledged {
+		return fmt.Errorf("wrong count of %d files after %d were created", entries.Val(), acknowledged)
+	}
 	if count := strconv.FormatInt(entries.Val(), 10); size.Val() != count || inodes.Val() != count {
 		return fmt.Errorf("wrong counters %s and %s for %s files", size.Val(), inodes.Val(), count)
 	}
@@ -73,12 +77,14 @@ func (d directory) check(names ...string) error {
 // directoryJobs creates two files at once in each step, so that their transactions conflict.
 func directoryJobs(address string) step {
 	d := directory{context.Background(), goredis.NewClient(&goredis.Options{Addr: address})}
+	var acknowledged int64
 	return func(number int) error {
 		first, second, other := fmt.Sprint("a", number), fmt.Sprint("b", number), make(chan error)
 		go func() { other <- d.create(second) }()
 		if err, otherErr := d.create(first), <-other; err != nil || otherErr != nil {
 			return cmp.Or(err, otherErr)
 		}
-		return d.check(first, second)
+		acknowledged += 2
+		return d.check(acknowledged, first, second)
 	}
 }
