@@ -10,8 +10,8 @@
 #   make test-all   `make test-ci`, then further variants, the long campaigns, third-party tools and `make lowest`;
 #                   as root, installs the tools with apt
 #   make release-check
-#                   `make test-all` with a sample of the variants, `make libraries` and `make test-seeds`; takes three
-#                   to four hours on two cores, and resumes where it stopped (see docs/internals/releases.md)
+#                   `make test-all` with a sample of the variants, `make libraries` and `make test-seeds`; takes
+#                   hours, and resumes where it stopped (see docs/internals/releases.md)
 #   make test-campaigns
 #                   run the campaigns, or those of one area: make test-campaigns AREA=tests/scenarios/faults
 #   make test-seeds simulate an hour's worth of seeds, which are derived from the source

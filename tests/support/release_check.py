@@ -83,6 +83,8 @@ def _shared_digest() -> str:
 @cache
 def _named_by(module: Path) -> list[Path]:
     """Returns the helpers that a module imports, and the pages whose name or glob pattern ends one of its strings."""
+    if module.samefile(__file__):  # its own pattern would make the seeds, which import it, depend on every page
+        return []
     text = module.read_text()
     patterns = set(re.findall(r'([\w*-]+\.(?:md|toml))"', text))
     found = [page for page in _files("docs", ":(glob)*.md") if any(map(page.match, patterns))]

@@ -40,7 +40,8 @@ FILES = {
     "tests/__init__.py": "",
     "tests/conftest.py": CONFTEST,
     "tests/support/pages.py": 'PAGE = "json.md"',
-    "tests/test_a.py": "def test_a(): ...",
+    "README.md": "",
+    "tests/test_a.py": "from tests.support.release_check import product_digest\ndef test_a(): ...",  # like the seeds
     "tests/test_guide.py": "from tests.support import pages\ndef test_guide(): ...",
     ".venv/bin/python": f'#!/bin/sh\nexec {sys.executable} "$@"',
     ".venv/bin/pytest": f'#!/bin/sh\nexec {sys.executable} -m pytest "$@"',
@@ -88,6 +89,7 @@ def test_an_edit_repeats_the_tests_that_depend_on_it(repository: Repository) -> 
     assert repository.check("FLAGS=-n1") == both
     for name, repeated in {
         "docs/search.md": set(),
+        "README.md": set(),
         "docs/json.md": {"test_guide"},
         "tests/test_a.py": {"test_a"},
         "tests/support/pages.py": both,
