@@ -48,6 +48,11 @@ class Flip:
     byte: int
     units: frozenset[tuple[int, Unit]]
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the node has lost the shard's log, and has not been invited since. It keeps such files unread."""
+        return self.node.up and self.shard not in {*self.node.journal.logs, *self.node.journal.tombstones}
+
     def files(self) -> list[Path]:
         """Returns the files outside the quarantines that still have the byte. A snapshot's files are moved."""
         folders = ["journal"] if self.shard is None else [f"shard-{self.shard}", f"shard-{self.shard}{INCOMING}"]
@@ -247,7 +252,7 @@ class Corruption:
 
         def left() -> list[str]:
             flips = [flip for flip in self.flips if flip.node.name in world.nodes and flip.name.endswith(self.suffixes)]
-            found = [(flip.node, flip.shard, path) for flip in flips for path in flip.files()]
+            found = [(flip.node, flip.shard, path) for flip in flips if not flip.is_abandoned for path in flip.files()]
             files = [str(path) for node, shard, path in found if self._is_corrupt(node, shard, path)]
             files += [str(file.path) for file in self._damaged if not file.is_repaired]
             files += [f"the journal of {node.name}" for node in world.nodes.values() if has_corrupt_journal(node)]
