@@ -52,11 +52,21 @@ def leftovers(node: SimNode) -> list[str]:
     gate = node.server.gate
     if gate.is_closed or gate._held or gate._deferred:
         found.append("a closed gate, or clients that it holds")
-    held = {f"shard-{shard}" for shard in node.replicas}
+    held = {f"shard-{shard}" for shard in (*node.replicas, *forgotten_shards(node))}
     stray = [path.name for path in sorted(node.disk.root.glob("shard-*")) if path.name not in held]
     found += [f"the directory {name}" for name in stray if QUARANTINE_SUFFIX not in name]
     found += [f"client {number}" for number in node.server.busy_clients()]
     return found
+
+
+def forgotten_shards(node: SimNode) -> set[int]:
+    """Returns the live shards of which a node that has lost its journal knows nothing, not even a tombstone.
+
+    Their files may hold the last copy of a record, so the node leaves them unread until it is invited again.
+    """
+    if not node.up or not any(node.disk.root.glob(f"journal{QUARANTINE_SUFFIX}*")):
+        return set()
+    return set(node.world.shards).difference(node.journal.logs, node.journal.tombstones)
 
 
 def _round_leftovers(node: SimNode) -> list[str]:

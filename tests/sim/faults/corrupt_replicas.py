@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from respkv.raft.snapshot import INCOMING
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX
 from tests.sim.checks.invariants import Broken
+from tests.sim.checks.leftovers import forgotten_shards
 from tests.sim.faults.corrupt_bytes import EVERYTHING, Span, Unit, data_file_of, data_spans
 from tests.sim.faults.corrupt_files import DamagedFile
 from tests.sim.faults.corrupt_journals import JournalCorruption, has_corrupt_journal
@@ -47,11 +48,6 @@ class Flip:
     at: int
     byte: int
     units: frozenset[tuple[int, Unit]]
-
-    @property
-    def is_abandoned(self) -> bool:
-        """Whether the node has lost the shard's log, and has not been invited since. It keeps such files unread."""
-        return self.node.up and self.shard not in {*self.node.journal.logs, *self.node.journal.tombstones}
 
     def files(self) -> list[Path]:
         """Returns the files outside the quarantines that still have the byte. A snapshot's files are moved."""
@@ -252,7 +248,8 @@ class Corruption:
 
         def left() -> list[str]:
             flips = [flip for flip in self.flips if flip.node.name in world.nodes and flip.name.endswith(self.suffixes)]
-            found = [(flip.node, flip.shard, path) for flip in flips if not flip.is_abandoned for path in flip.files()]
+            flips = [flip for flip in flips if flip.shard not in forgotten_shards(flip.node)]
+            found = [(flip.node, flip.shard, path) for flip in flips for path in flip.files()]
             files = [str(path) for node, shard, path in found if self._is_corrupt(node, shard, path)]
             files += [str(file.path) for file in self._damaged if not file.is_repaired]
             files += [f"the journal of {node.name}" for node in world.nodes.values() if has_corrupt_journal(node)]
