@@ -1,5 +1,6 @@
 import java.io.File;
 import java.security.KeyStore;
+import java.time.Duration;
 import java.util.*;
 import java.util.concurrent.*;
 import javax.net.ssl.*;
@@ -15,6 +16,11 @@ class RedissonJob extends Job {
     private static final int CONTENDERS = 3;
     /** Elements stay queued for this many runs, so that every fault finds some. */
     private static final int BACKLOG = 2;
+    /**
+     * Ends a stale value whose invalidation was lost with its leader. The harness waits too briefly for two expiries,
+     * so a lost subscription still fails the test.
+     */
+    private static final Duration CACHE_TTL = Duration.ofSeconds(70);
 
     private final RedissonClient redisson;
     private final CachedValue cached;
@@ -31,7 +37,7 @@ class RedissonJob extends Job {
         // Without CLEAR, a cache misses the invalidations during a reconnection, as it does with Redis.
         // It would also keep the old value that a lagging replica returns after the invalidation.
         var options = LocalCachedMapOptions.<String, String>name(prefix + "cached")
-            .reconnectionStrategy(ReconnectionStrategy.CLEAR).readMode(ReadMode.MASTER);
+            .reconnectionStrategy(ReconnectionStrategy.CLEAR).readMode(ReadMode.MASTER).timeToLive(CACHE_TTL);
         var reader = redisson.getLocalCachedMap(options);
         var writer = redisson.getLocalCachedMap(options);
         cached = new CachedValue(() -> reader.get("field"), value -> writer.fastPut("field", value));
