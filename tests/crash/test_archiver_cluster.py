@@ -178,7 +178,9 @@ def test_a_trimmed_replica_is_no_gap_while_the_others_are_down(tmp_path: Path, d
             n1.kill()
             n2.kill()
         wait_until(lambda: "leader" in backup_field(n3, "problem"), "the archiver has asked n3")
-        cluster.start()
+        n3.kill()  # if it won the election, its trimmed log would be a gap until another replica had caught up
+        n1.start()
+        n2.start()
         archiver.assert_holds(data)
 
 
