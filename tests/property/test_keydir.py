@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from respkv.fileio.finding import Finding
 from respkv.storage import Bitcask, check
 from respkv.storage.bitcask import loading
 from respkv.storage.bitcask.chain import extended
+from respkv.storage.bitcask.frame import SEAL_MAGIC
 from respkv.storage.bitcask.hint import Hint
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, locate
 from respkv.storage.bitcask.loading import KeydirLoader
@@ -195,7 +197,16 @@ def test_a_bitcask_agrees_with_a_dict_however_its_keydir_is_packed(tmp_path: Pat
     assert {key: store.cask.get(key) for key in store.cask} == store.model
     store.cask.close()
     findings = check(tmp_path, buckets=BUCKETS, bucket_of=bucket_of, groups=GROUPS)
-    assert [finding for finding in findings if finding.kind != "leftover"] == []
+    assert [finding for finding in findings if not is_abandoned_maintenance(finding)] == []
+    store.open()
+    with store.cask:
+        assert {key: store.cask.get(key) for key in store.cask} == store.model
+
+
+def is_abandoned_maintenance(finding: Finding) -> bool:
+    """A close can leave an incomplete file, or one that has its seal but is not truncated yet."""
+    is_seal = finding.kind == "torn" and finding.file.read_bytes().startswith(SEAL_MAGIC, finding.offset)
+    return is_seal or finding.kind == "leftover"
 
 
 def load(keydir: Keydir, files: list[list[tuple[bytes, int]]]) -> None:
