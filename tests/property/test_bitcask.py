@@ -23,7 +23,7 @@ from respkv.storage.batch import Patch
 from respkv.storage.bitcask import chain
 from respkv.storage.cache import MEDIUM_BYTES_MAX
 from respkv.storage.columns import SIZE_MASK
-from tests.support.casks import abandon
+from tests.support.casks import abandon, is_abandoned_maintenance
 from tests.support.fault_disk import PowerLossDisk, ProcessDied
 from tests.support.write_scenario import LARGE_BYTES, LAYOUT, State, WriteScenario, contents, open_cask
 
@@ -286,7 +286,7 @@ class BitcaskMachine(RuleBasedStateMachine):
     def reopen(self) -> None:
         before = self.cask.applied, self.cask.applied_term, self.cask.clock_ms, shape(self.cask)
         self.cask.close()
-        assert [one for one in check(self.here / "log", **LAYOUT) if one.kind != "leftover"] == []
+        assert [one for one in check(self.here / "log", **LAYOUT) if not is_abandoned_maintenance(one)] == []
         self._open(self.here)
         assert (self.cask.applied, self.cask.applied_term, self.cask.clock_ms, shape(self.cask)) == before
 

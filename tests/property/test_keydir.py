@@ -9,11 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from respkv.fileio.finding import Finding
 from respkv.storage import Bitcask, check
 from respkv.storage.bitcask import loading
 from respkv.storage.bitcask.chain import extended
-from respkv.storage.bitcask.frame import SEAL_MAGIC
 from respkv.storage.bitcask.hint import Hint
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, locate
 from respkv.storage.bitcask.loading import KeydirLoader
@@ -24,6 +22,7 @@ from respkv.storage.delta import expiry_of, flagged
 from respkv.storage.engine import hash_of
 from respkv.storage.record import CLEAR_FIELD, DELETING_TYPES, TOMBSTONE_FIELD, Record
 from respkv.tunables import Tunables
+from tests.support.casks import is_abandoned_maintenance
 from tests.support.engine_data import entry, frozen_contents, run
 from tests.support.seeds import seeds
 
@@ -201,12 +200,6 @@ def test_a_bitcask_agrees_with_a_dict_however_its_keydir_is_packed(tmp_path: Pat
     store.open()
     with store.cask:
         assert {key: store.cask.get(key) for key in store.cask} == store.model
-
-
-def is_abandoned_maintenance(finding: Finding) -> bool:
-    """A close can leave an incomplete file, or one that has its seal but is not truncated yet."""
-    is_seal = finding.kind == "torn" and finding.file.read_bytes().startswith(SEAL_MAGIC, finding.offset)
-    return is_seal or finding.kind == "leftover"
 
 
 def load(keydir: Keydir, files: list[list[tuple[bytes, int]]]) -> None:

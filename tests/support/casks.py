@@ -6,7 +6,9 @@ import os
 
 import pytest
 
+from respkv.fileio.finding import Finding
 from respkv.storage import Bitcask, Record
+from respkv.storage.bitcask.frame import SEAL_MAGIC
 from respkv.tunables import Tunables
 
 each_merge_strategy = pytest.mark.parametrize(
@@ -33,3 +35,9 @@ def abandon(cask: Bitcask | None) -> None:
         for file in filter(None, cask.numbered):
             file.close()
         os.close(cask._lock_fd)
+
+
+def is_abandoned_maintenance(finding: Finding) -> bool:
+    """A close can leave an incomplete file, or one that has its seal but is not truncated yet."""
+    is_seal = finding.kind == "torn" and finding.file.read_bytes().startswith(SEAL_MAGIC, finding.offset)
+    return is_seal or finding.kind == "leftover"
