@@ -134,6 +134,7 @@ def test_every_command_works_without_linux_calls(tmp_path: Path) -> None:
         archiver = commands.start(f"backup run archive {url}")
         for line in ("status", "top --once", "config set timeout 0", "config get timeout", "export a.rdb"):
             commands.run(f"{line} {url}")
+        commands.run(f"shell {url} GET key")
         commands.run(f"import a.rdb {other_url}")
         commands.run(f"compare 127.0.0.1:{other} {url}")
         wait_until(lambda: commands.succeeds("restore archive --to b.rdb"), "the archive can be restored")
