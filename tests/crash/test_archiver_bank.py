@@ -39,7 +39,9 @@ def test_restores_from_s3_add_up_after_many_kills_and_shard_changes(
                     trial.kill_node(down_s=2)
                     trial.kill_archiver(down_s=2)
                 trial.change(*change, down_s=2)
-            wait_restorable(trial.destination)  # the archiver can report only once it has read the archive's id
+                # The end of a removed shard's log is only in memory, so the next kills could lose all three copies.
+                # The archiver also can report the hung server only once it has read the archive's id.
+                wait_restorable(trial.destination, trial.archiver.check_running)
             server.pause()
             wait_until(lambda: trial.url in backup_field(cluster["n1"], "problem"), "INFO shows the hung server")
             trial.wait_for_transfers()
