@@ -41,8 +41,8 @@ OPTIONS = {
     "ELECTION_TIMEOUT_MS": "5000",
     "CLUSTER_TIMEOUT_MS": "100000",
 }
-# RocksDB's usual block caches would hold all the data, and still be filling at the end.
-TUNABLES = Tunables(block_cache_bytes_min=0, **SHORT_TRANSFER_BACKOFF)
+# At their usual sizes, RocksDB's block caches and the write histories would still be filling at the end.
+TUNABLES = Tunables(block_cache_bytes_min=0, write_history_bytes_max=MIB // 4, **SHORT_TRANSFER_BACKOFF)
 HELD_FOR_CLIENTS = (
     "blocked_clients tracking_clients tracking_total_keys tracking_total_items tracking_total_prefixes"
     " pubsub_channels pubsub_patterns pubsubshard_channels"
@@ -63,13 +63,16 @@ class Sample(NamedTuple):
 GROWTH_MAX = {"resident_mib": (1.05, 2), "disk_mib": (1.2, 10), "idle_percent": (1.3, 1), "start_cpu_s": (1.3, 0.2)}
 
 
-def formula_mib() -> float:
-    """Adds up the table under "Memory" in `docs/sizing.md` for this load, less RocksDB's block cache."""
+def formula_mib(steps: int) -> float:
+    """Adds up the table under "Memory" in `docs/sizing.md` after `steps` of this load, less RocksDB's block cache."""
     process = 90
     engine = SHARDS * (100 - 32) if ENGINE == "rocksdb" else DATA_MIB * 200 / (16 << 10)
     clients = VISITORS * ((30 << 10) + TRACKED_KEYS_PER_VISITOR * 500) / MIB
+    histories = SHARDS * TUNABLES.write_history_bytes_max / MIB
+    blocking = min(steps, SHARDS * 10_000) * 400 / MIB  # each step serves one blocked client
     scripts, largest_command = 2, 1
-    return process + engine + READ_CACHE_MIB + COLLECTIONS_MIB + LOG_MIB + clients + scripts + 3 * largest_command
+    features = clients + histories + blocking + scripts
+    return process + engine + READ_CACHE_MIB + COLLECTIONS_MIB + LOG_MIB + features + 3 * largest_command
 
 
 def cpu_s(node: NodeProcess) -> float:
@@ -137,7 +140,7 @@ def take_sample(cluster: TestCluster, load: Load) -> Sample:
 
 def churn(cluster: TestCluster, load: Load) -> list[Sample]:
     samples, began_at = [], time.monotonic()
-    print(f"\n{ENGINE or 'bitcask'}, {DATA_MIB} MiB of data; the memory formula gives {formula_mib():.0f} MiB")
+    print(f"\n{ENGINE or 'bitcask'}, {DATA_MIB} MiB of data; the memory formula starts at {formula_mib(0):.0f} MiB")
     print(*(f"{name:>13}" for name in ("seconds", "steps", *Sample._fields)))
     for number in range(1, SAMPLES + 1):
         pacer = Pacer(cluster.nodes)
@@ -179,6 +182,6 @@ def test_resource_use_levels_off_under_a_steady_load(tmp_path: Path) -> None:
         for_each_key(load.check)
         cluster.assert_replicas_equal()
         assert [node.name for node in cluster.nodes if "Traceback" in node.log()] == []
-    assert max(sample.peak_mib for sample in samples) <= 1.25 * formula_mib()
+    assert max(sample.peak_mib for sample in samples) <= 1.25 * formula_mib(load.steps)
     if len(samples) > 3:  # a short run ends while the caches and files are still filling
         assert rising_figures(samples) == []
