@@ -33,7 +33,7 @@ spec:
       containers:
         # No probes: the archiver retries by itself, and the nodes report the age of the backup.
         - name: archiver
-          image: respkv:0.8.0
+          image: respkv:0.9.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -63,4 +63,4 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-# Generated from the Helm chart in conf/chart; checksum facd0762a15e.
+# Generated from the Helm chart in conf/chart; checksum 51a71b620e55.

@@ -107,7 +107,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: respkv}
       containers:
         - name: respkv
-          image: respkv:0.8.0
+          image: respkv:0.9.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -218,4 +218,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum 0731e16596a6.
+# Generated from the Helm chart in conf/chart; checksum f6ba0f77d7ba.

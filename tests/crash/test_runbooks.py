@@ -321,8 +321,8 @@ def running_version(site: Site) -> str:
 def upgrade_roll_back_and_raise(directory: Path) -> None:
     """Starts from the release in `src`, which takes the place of the one that the runbook names."""
     [source] = (directory / "src").iterdir()
-    source.rename(directory / "src/respkv-0.7.0")
-    site = start_cluster(directory, "0.7.0")
+    source.rename(directory / "src/respkv-0.8.0")
+    site = start_cluster(directory, "0.8.0")
     released = running_version(site)
     site.follow("Upgrade the nodes")
     assert running_version(site) == __version__ != released
@@ -386,10 +386,10 @@ def test_restore_a_lost_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("scenario", "release"),
     [
-        (upgrade_roll_back_and_raise, "f6e1246"),
+        (upgrade_roll_back_and_raise, "1678ce0"),
         *(
             pytest.param(upgrade_roll_back_and_raise, release, marks=pytest.mark.release_cases(1))
-            for release in ("eabad28", "0bceddb", "47b943e", "0268fc1", "c092177")
+            for release in ("f6e1246", "eabad28", "0bceddb", "47b943e", "0268fc1", "c092177")
         ),
         (upgrade_and_roll_back, "bf34db6"),
         (upgrade_from_the_release, "e0675e3"),
