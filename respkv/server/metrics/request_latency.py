@@ -1,16 +1,18 @@
-"""Measures *request latency*: the time from a command's arrival at this node until its reply is written.
+"""Measures *request latency*: the time from a request's arrival at this node until its last reply is written.
 
-Timing every request would slow it down, so one random request is sampled per tick. Its weight is the number of
-requests that it stands for. The commands of a pipeline that arrive together count as one request.
+A *request* is the commands of one socket read. Timing every request would slow it down, so one random request is
+sampled per tick. Its *weight* is the number of requests that it stands for.
 """
 
 from __future__ import annotations
 
 import random
 from collections import Counter, deque
+from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
-from itertools import chain, repeat
-from operator import is_, itemgetter
+from itertools import repeat
+from operator import attrgetter, is_, itemgetter
 from typing import TYPE_CHECKING, Final
 
 from respkv.commands.core.table import Spec, find
@@ -27,23 +29,51 @@ if TYPE_CHECKING:
 RECENT_S: Final = 10.0
 UNANSWERED_MAX: Final = 8  # of each kind; each write of replies checks every one
 _NEVER: Final = 1 << 62
+_BATCHES: Final = (PipelineBatch, CrossClientBatch)
 
 
-def _kind_of(spec: Spec) -> str | None:
-    if spec.is_readonly:
-        return "read"
-    return "write" if spec.is_write or spec.routing.uses_scripts or spec.name == "exec" else None
+@dataclass(slots=True, eq=False)
+class _Sample:
+    """A sampled request. `args` is its last command."""
+
+    connection: Connection
+    args: list[bytes]
+    arrived_at: float
+    weight: int
 
 
-def _may_block(name: bytes) -> bool:
-    spec = find(name)
-    return spec is not None and (spec.routing.may_block or spec.name in ("wait", "waitaof"))
+def _kind_of(connection: Connection, commands: list[list[bytes]]) -> str | None:
+    """Returns the kind of a request that was just submitted, or None if it is left out."""
+    session, kind = connection.session, None
+    if session.blocked or (connection.flow.backlog and any(map(_may_block, _specs_of(connection.flow.backlog)))):
+        return None
+    for spec in _specs_of(commands):
+        if _may_block(spec):
+            return None
+        if spec.name == "exec":
+            kind = "write"
+        elif session.transaction is not None:  # the command is only queued
+            continue
+        elif spec.is_readonly:
+            kind = kind or "read"
+        elif spec.is_write or spec.routing.uses_scripts:
+            kind = "write"
+    return kind
+
+
+def _specs_of(commands: list[list[bytes]]) -> Iterator[Spec]:
+    return filter(None, map(find, set(map(itemgetter(0), commands))))
+
+
+def _may_block(spec: Spec) -> bool:
+    return spec.routing.may_block or spec.name in ("wait", "waitaof")
 
 
 def _is_unanswered(connection: Connection, args: list[bytes]) -> bool:
-    batches = (each for each in connection.reply_queue if isinstance(each, (PipelineBatch, CrossClientBatch)))
-    commands = chain(connection.flow.backlog, *(batch.commands for batch in batches))
-    return connection.is_parked or any(map(is_, commands, repeat(args)))
+    for entry in reversed(connection.reply_queue):
+        if isinstance(entry, _BATCHES) and any(map(is_, entry.commands, repeat(args))):
+            return True
+    return connection.is_parked or any(map(is_, connection.flow.backlog, repeat(args)))
 
 
 class RequestLatency:
@@ -57,9 +87,8 @@ class RequestLatency:
         self._random = random.Random(0)
         self._reads = 0  # `Stats.reads` at the last tick
         self._weight = 1  # the number of requests in the last tick that had any
-        self._unanswered: Counter[str] = Counter()
-        self._skipped: Counter[str] = Counter()  # the weight that the next sample of each kind takes over
-        self._recent: deque[tuple[float, str, Counter[int]]] = deque()  # the time, kind and weighted value of each
+        self._unanswered: dict[str, list[_Sample]] = {kind: [] for kind in REQUEST_KINDS}
+        self._recent: deque[tuple[float, str, int, int]] = deque()  # the time, kind, microseconds and weight of each
         self._recent_us: dict[str, Counter[int]] = {kind: Counter() for kind in REQUEST_KINDS}
 
     def tick(self) -> None:
@@ -68,50 +97,50 @@ class RequestLatency:
             self._weight, self._reads = max(1, reads - self._reads), reads
         self.due = reads + int(self._random.random() * self._weight)
         while recent and recent[0][0] < self._now() - RECENT_S:
-            _, kind, sample = recent.popleft()
-            self._recent_us[kind] -= sample
+            _, kind, us, weight = recent.popleft()
+            self._recent_us[kind][us] -= weight
 
     def sample(self, requests: list[tuple[Connection, list[list[bytes]]]], received_at: float) -> None:
-        """Follows one command of `requests`, which were read from their sockets at `received_at` and submitted."""
-        self.due = _NEVER
+        """Follows one of `requests`, which were read from their sockets at `received_at` and submitted."""
+        weight, self.due = self._weight, _NEVER
         if not requests:  # a bug in parsing has closed the only connection
             return
         connection, commands = self._random.choice(requests)
-        writer, session = connection.writer, connection.session
-        if not commands or session.blocked or session.transaction is not None:
+        if (kind := _kind_of(connection, commands)) is None:
             return
-        args = self._random.choice(commands)
-        if (spec := find(args[0])) is None or (kind := _kind_of(spec)) is None:
-            return
-        if any(map(_may_block, set(map(itemgetter(0), chain(connection.flow.backlog, commands))))):
-            return
-        self._skipped[kind] += self._weight
-        if self._unanswered[kind] >= UNANSWERED_MAX:
-            return
-        self._unanswered[kind] += 1
         # A busy event loop leaves a request in its socket.
         arrived_at = min(received_at, self._now() - platform.since_last_receive_s(connection.socket))
-        finish = partial(self._finish, connection, args, kind, arrived_at, self._skipped.pop(kind))
-        if writer.queued or not finish():
-            writer.watchers.append(finish)
+        sample, unanswered = _Sample(connection, commands[-1], arrived_at, weight), self._unanswered[kind]
+        if len(unanswered) >= UNANSWERED_MAX:
+            self._merge(sample, min(unanswered, key=attrgetter("weight")))
+            return
+        unanswered.append(sample)
+        if connection.writer.queued or not self._finish(sample, kind):
+            connection.writer.watchers.append(partial(self._finish, sample, kind))
 
-    def _finish(self, connection: Connection, args: list[bytes], kind: str, arrived_at: float, weight: int) -> bool:
+    def _merge(self, new: _Sample, kept: _Sample) -> None:
+        """Lets `kept` stand for both samples. Choosing its request by weight favors neither fast nor slow ones."""
+        kept.weight += new.weight
+        if self._random.random() * kept.weight < new.weight:
+            kept.connection, kept.args, kept.arrived_at = new.connection, new.args, new.arrived_at
+
+    def _finish(self, sample: _Sample, kind: str) -> bool:
         """Records the sample if its reply has been written. Returns whether it is over."""
-        if connection.transport is not None and _is_unanswered(connection, args):
-            return False
-        self._unanswered[kind] -= 1
-        if connection.transport is None:
-            return True
-        now = self._now()
-        self.histograms[kind].observe(now - arrived_at, weight)
-        sample = Counter({rounded_us(now - arrived_at): weight})
-        self._recent.append((now, kind, sample))
-        self._recent_us[kind].update(sample)
+        if sample.connection.transport is not None:
+            if _is_unanswered(sample.connection, sample.args):
+                return False
+            now = self._now()
+            self.histograms[kind].observe(now - sample.arrived_at, sample.weight)
+            us = rounded_us(now - sample.arrived_at)
+            self._recent.append((now, kind, us, sample.weight))
+            self._recent_us[kind][us] += sample.weight
+        self._unanswered[kind].remove(sample)
         return True
 
     def info_fields(self) -> dict[str, object]:
         fields: dict[str, object] = {}
-        for kind, counts in self._recent_us.items():
+        for kind, recent_us in self._recent_us.items():
+            counts = +recent_us  # without the values whose samples have all expired
             fields[f"{kind}_latency_p50_usec"], fields[f"{kind}_latency_p99_usec"] = percentiles(counts, 50, 99)
             fields[f"{kind}_latency_counts"] = ",".join(f"{us}={count}" for us, count in sorted(counts.items()))
         return fields

@@ -16,6 +16,11 @@ def reported_s(sim, name, kind, percentile="p50"):
     return int(sim.info(name, "respkv")[f"{kind}_latency_{percentile}_usec"]) / 1e6
 
 
+def counted(sim, name, kind):
+    parts = sim.info(name, "respkv")[f"{kind}_latency_counts"].split(",")
+    return sum(int(part.split("=")[1]) for part in parts if part)
+
+
 def timed(sim, client, *commands):
     began_at = sim.world.now
     client.pipeline(*commands)
@@ -40,6 +45,44 @@ def test_the_median_is_that_of_the_clients_clock_with_a_slow_sync(through, write
         assert reported_s(sim, through, "write") == pytest.approx(median(writes), rel=0.12)
         assert 0 < reported_s(sim, through, "read") == pytest.approx(median(reads), abs=0.001)
         assert reported_s(sim, "c", "write") == 0
+
+
+@pytest.mark.parametrize(
+    ("requests", "reads", "writes"),
+    [
+        ([["MULTI", "GET k", "GET k", "INCR n", "EXEC"]], 0, 1),
+        ([["MULTI", "GET k", "EXEC"]], 0, 1),
+        ([["MULTI"], ["GET k"], ["INCR n"], ["EXEC"]], 0, 1),
+        ([["MULTI", "INCR n", "EXEC", "MULTI"], ["GET k", "EXEC"]], 0, 2),
+        ([["WATCH k", "GET k"], ["MULTI", "SET k v", "EXEC"]], 1, 1),
+        ([["GET k", "INCR n", "GET k", "PING"]], 0, 1),
+        ([["PING", "GET k", "PING"]], 1, 0),
+        ([["EVAL return(1) 0"], ["EVAL_RO return(1) 0"], ["PING"]], 1, 1),
+    ],
+    ids=["transaction", "reading", "unpipelined", "split", "watch", "mixed pipeline", "reads", "scripts"],
+)
+def test_a_request_is_a_write_if_any_of_its_commands_is(requests, reads, writes):
+    with Sim(nodes=1) as sim:
+        client = sim.connect("a")
+        for commands in requests * 8:
+            sim.run(0.06)
+            client.pipeline(*commands)
+        assert (counted(sim, "a", "read"), counted(sim, "a", "write")) == (8 * reads, 8 * writes)
+
+
+def test_requests_that_wait_through_a_stall_keep_their_weight():
+    with Sim(nodes=1) as sim:
+        sim.call("a", "CLIENT PAUSE 2000 WRITE")
+        for _ in range(60):
+            sim.run(0.03)
+            sim.send("a", "INCR n")
+        sim.run(0.3)
+        client = sim.connect("a")
+        for _ in range(20):
+            sim.run(0.03)
+            client("INCR n")
+        assert counted(sim, "a", "write") == 80
+        assert reported_s(sim, "a", "write") == pytest.approx(0.8, rel=0.5)  # the waits are spread from 0.2 to 2 s
 
 
 def test_a_client_that_always_has_commands_in_flight_is_measured_per_command():
@@ -96,8 +139,7 @@ def test_a_sample_counts_for_the_requests_that_it_stands_for():
             for client in clients:
                 client.send("GET k")
             sim.run(0.005)
-        counts = [int(part.split("=")[1]) for part in sim.info("a", "respkv")["read_latency_counts"].split(",")]
-        assert 800 < sum(counts) < 1200
+        assert 800 < counted(sim, "a", "read") < 1200
 
 
 def test_the_round_trip_tells_a_slow_follower_from_a_fast_one():
