@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Iterator, Sequence
-from functools import cache, partial
+from functools import cache
 from hashlib import sha1
 from importlib.resources import files
 from typing import Any, Final, NamedTuple, NoReturn, Protocol
@@ -79,9 +79,6 @@ class Host(Protocol):
     def check(self) -> None:
         """Called periodically while the script runs. Any exception aborts the script."""
 
-    def report(self, record: Callable[[], object]) -> None:
-        """Calls `record`, which writes to the server's log, now or later."""
-
 
 class Function(NamedTuple):
     """A function that a library has registered. `function` is the Lua object to pass to `ScriptEngine.run`."""
@@ -122,9 +119,6 @@ class _Loading:
     def check(self) -> None:
         if self._now() > self._until:
             raise Ended(RespError("ERR FUNCTION LOAD timeout"))
-
-    def report(self, record: Callable[[], object]) -> None:
-        record()
 
 
 def _deny(_object: object, _name: object, _value: object = None) -> NoReturn:
@@ -524,8 +518,7 @@ class ScriptEngine:
             raise RespError("ERR Invalid debug level.")
         words = [b"%.14g" % word if type(word) in (int, float) else word for word in args[1:]]
         text = b" ".join(word[:_LOG_BYTES_MAX] for word in words if type(word) is bytes)[:_LOG_BYTES_MAX]
-        write = (log.debug, log.debug, log.info, log.warning)[int(args[0])]
-        self._host.report(partial(write, "script_says", text=text.decode(errors="replace")))
+        (log.debug, log.debug, log.info, log.warning)[int(args[0])]("script_says", text=text.decode(errors="replace"))
 
     def _setresp(self, *args: Any) -> None:
         if len(args) != 1:

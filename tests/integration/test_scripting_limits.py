@@ -48,9 +48,6 @@ class Host:
     def allows(self, words: list[bytes]) -> bool:
         return True
 
-    def report(self, record) -> None:
-        record()
-
     def check(self) -> None:
         self._checks -= 1
         if self._checks < 0:

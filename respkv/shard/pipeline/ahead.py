@@ -32,7 +32,7 @@ class EntriesInFlight:
         self._blocked_through = 0
 
     @property
-    def are_whole_log(self) -> bool:
+    def _are_whole_log(self) -> bool:
         """Whether all unapplied entries are proposals. Others change the configuration, or serve a round or repair."""
         return len(self._inflight.proposals) == self._group.log.last_index - self._group.applied
 
@@ -40,7 +40,7 @@ class EntriesInFlight:
     def allow_execution(self) -> bool:
         """Whether an execution may run ahead of them. An overdue entry would keep its batches waiting."""
         group = self._group
-        if group.commit != group.applied or group.applied < self._blocked_through or not self.are_whole_log:
+        if group.commit != group.applied or group.applied < self._blocked_through or not self._are_whole_log:
             return False
         return not any(each.is_overdue or _must_be_applied_first(each) for each in self._inflight.proposals.values())
 

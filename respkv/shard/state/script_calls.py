@@ -7,8 +7,7 @@ if it needs another shard, it is aborted, and the client's node resubmits it to 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 import msgspec
@@ -195,12 +194,6 @@ class ScriptHost:
     is_tentative: bool = False  # whether a script that needs another shard is aborted, to be resubmitted
     allows_oom: bool = False  # whether the running script has the `allow-oom` flag
     other_shards: OtherShards | None = None  # None restricts a script to the keys of its own shard
-    held_reports: list[Callable[[], object]] = field(default_factory=list)  # see `Script.report`
-
-    def release_reports(self) -> None:
-        reports, self.held_reports = self.held_reports, []
-        for report in reports:
-            report()
 
 
 class Script(msgspec.Struct, eq=False):
@@ -247,7 +240,7 @@ class Script(msgspec.Struct, eq=False):
                 self._require_one_slot(keys)
                 self._require_own_keyspace(spec)
         except RespError as restriction:
-            self.report(partial(server.failed, spec or COMMANDS.get(name), restriction, ran=False))
+            server.failed(spec or COMMANDS.get(name), restriction, ran=False)
             return restriction.with_traceback(None)
         now = self.running.now
         began_at = now()
@@ -257,23 +250,10 @@ class Script(msgspec.Struct, eq=False):
             reply = error.with_traceback(None)
         seconds = now() - began_at
         words[0] = written
-        self.report(partial(server.called, spec, words, self.db.number, seconds))
+        server.called(spec, words, self.db.number, seconds)
         if type(reply) is RespError:
-            self.report(partial(server.failed, spec, reply, ran=True))
+            server.failed(spec, reply, ran=True)
         return reply
-
-    def report(self, record: Callable[[], object]) -> None:
-        """Calls `record`, which tells the statistics, MONITOR or the log what the script has done.
-
-        That waits while the execution runs ahead, because it may yet be abandoned and repeated.
-        """
-        host = self.host
-        if host.db.is_ahead:
-            host.held_reports.append(record)
-            return
-        if host.held_reports:
-            host.release_reports()
-        record()
 
     def _restore_name(self, words: list[bytes]) -> None:
         """Undoes `rename-command` in place. A disabled name becomes the empty name, which no command has."""

@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from respkv.raft.messages import ACK
+from respkv.shard.cross_shard.messages import Unavailable
 from respkv.shard.pipeline.execution import NOTIFY_AFTER_S, State
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.state.executor import Executor
@@ -276,15 +277,67 @@ def test_an_execution_that_waits_for_the_log_times_out_as_not_applied():
         assert sim.call(sim.leader(), "EXISTS other") == 0
 
 
-def test_an_execution_that_waits_for_the_log_makes_way_for_a_leadership_transfer():
+@pytest.mark.parametrize("timeout_s", [0.5, 5])
+def test_a_leader_without_a_majority_answers_a_waiting_execution_at_its_deadline(timeout_s):
+    """It steps down between these two timeouts."""
+    with Sim(cluster_timeout_ms=int(1000 * timeout_s)) as sim:
+        _, _, waiting = suspend_behind(sim, "INCR k")
+        sim.isolate("a")
+        sim.run(timeout_s - 0.1)
+        assert sim.handle("a").leads == (timeout_s < 1)
+        sim.run(0.3)
+        assert not sim.handle("a").inflight.queue
+        assert waiting.outcomes()[-1] == "CLUSTERDOWN"
+
+
+def test_a_leadership_transfer_waits_for_an_execution_that_waits_for_the_log():
     with Sim() as sim:
-        acks, first, waiting = suspend_behind(sim, "INCR k")
-        sim.begin_transfer("a", "b")
+        counts, counting = count_executions()
+        with counting:
+            acks, first, waiting = suspend_behind(sim, "INCR k")
+            sim.act("a", lambda: sim.replica("a").transfers.review(placed="b"))
+            acks.release()
+            assert (first.reply(), waiting.outcomes()[-1], counts[b"DEL"]) == (1, [1, 2], 1)
+        sim.run_until(lambda: sim.handle("b").leads)
+
+
+@pytest.mark.parametrize("through", "ab")
+def test_a_function_that_waits_for_a_slow_commit_is_executed_once(through):
+    count = "function() calls = calls + 1 redis.pcall('get', 'secret') redis.call('dbsize') return calls end"
+    with Sim() as sim:
+        sim.call("a", ["FUNCTION", "LOAD", f"#!lua name=l\nlocal calls = 0 redis.register_function('count', {count})"])
+        sim.call("a", "ACL SETUSER app on nopass +@all ~x*")
+        sim.wait_caught_up()
+        client = sim.connect(through)
+        client("AUTH app any")
+        acks = sim.hold(ACK, targets="a")
+        send(sim, "INCR k")
+        client.send(padded(1), "FCALL count 0")
+        sim.run(3 * NOTIFY_AFTER_S)
         acks.release()
-        assert (first.reply(), waiting.outcomes()[-1], sim.leader()) == (1, [1, 2], "b")
+        assert (client.outcomes()[-1], sim.leader()) == (1, "a")
+        assert [entry[1] for name in "ab" for entry in sim.call(name, "ACL LOG")] == [1]
 
 
-@pytest.mark.parametrize("wait_s", [0, 3 * NOTIFY_AFTER_S], ids=["resumed", "abandoned"])
+def test_a_cross_shard_transaction_waits_its_turn_behind_a_slow_commit():
+    with Sim(shards=2) as sim:
+        sim.transfer(1, "a")
+        sim.transfer(0, "b")
+        here, there = sim.keys_of_shard(1)[0], sim.keys_of_shard(0)[0]
+        sim.call("a", ["SET", here, "v" * 2000])
+        acks = sim.hold(ACK, targets="a", where=lambda message: message[1] == 1)
+        send(sim, f"EXPIRE {here} 90")
+        send(sim, f"APPEND {here} {'v' * 200}")
+        sim.run(2 * NOTIFY_AFTER_S)
+        assert sim.replica("a", 1).leader_role.execution.state is State.AWAITS_LOG
+        declined = sim.record(Unavailable.__struct_config__.tag)
+        transaction = sim.send("a", "MULTI", f"STRLEN {here}", f"INCR {there}", "EXEC")
+        sim.run(NOTIFY_AFTER_S)
+        acks.release()
+        assert (transaction.outcomes()[-1], declined) == ([2200, 1], [])
+
+
+@pytest.mark.parametrize("wait_s", [0, 3 * NOTIFY_AFTER_S], ids=["fast", "slow"])
 def test_the_calls_of_a_script_that_waits_for_the_log_are_reported_once(wait_s):
     script = "redis.call('lpush','j',1);redis.pcall('hlen','j');redis.log(3,'once');return(redis.call('dbsize'))"
     with Sim() as sim:
