@@ -8,7 +8,7 @@ stored as the score of a sorted set member.
 
 from __future__ import annotations
 
-from math import asin, atan2, cos, fabs, hypot, isinf, pi, sin, sqrt
+from math import asin, atan2, cos, fabs, hypot, isinf, isqrt, pi, sin, sqrt
 from typing import Any, Final, NamedTuple, Protocol
 
 LONGITUDE_MAX: Final = 180.0
@@ -48,6 +48,9 @@ class Shape(Protocol):
     def distance(self, center: Point, point: Point) -> float | None:
         """Returns the distance from `center` to `point`, or None if the point is outside the shape."""
 
+    def widened(self, margin: float) -> Shape:
+        """Returns a shape that contains at least every point within `margin` metres of this one."""
+
 
 class Circle(NamedTuple):
     radius: float
@@ -59,6 +62,9 @@ class Circle(NamedTuple):
     def distance(self, center: Point, point: Point) -> float | None:
         found = distance(center, point)
         return found if found <= self.radius else None
+
+    def widened(self, margin: float) -> Shape:
+        return Circle(self.radius + margin)
 
 
 class Box(NamedTuple):
@@ -75,6 +81,10 @@ class Box(NamedTuple):
         if distance(point, Point(center.longitude, point.latitude)) > self.width / 2:
             return None
         return distance(center, point)
+
+    def widened(self, margin: float) -> Shape:
+        # The width is measured between a point and the central meridian at its latitude, and both ends move.
+        return Box(self.width + 4 * margin, self.height + 2 * margin)
 
 
 class Polygon(NamedTuple):
@@ -99,6 +109,10 @@ class Polygon(NamedTuple):
 
     def distance(self, center: Point, point: Point) -> float | None:
         return distance(center, point) if self._contains(point) else None
+
+    def widened(self, margin: float) -> Shape:
+        east, north, _ = self.reach
+        return Circle(east + north + margin)
 
     def _contains(self, point: Point) -> bool:
         """Whether the polygon contains `point`: a ray to the east crosses an odd number of sides."""
@@ -242,6 +256,16 @@ def narrowed(score_ranges: list[tuple[int, int]], center: Point, radius: float) 
         for start, stop in joined
         if start < end and first < stop
     ]
+
+
+def enclosing_circle(first: int, end: int) -> tuple[Point, float]:
+    """Returns the centre and radius of a circle around the cell whose half-open score range is `first` to `end`.
+    No point of the cell is on the circle's edge."""
+    center = point_of(end - (end - first + 3) // 4)  # the last quarter begins at the middle of the cell
+    share = isqrt(end - first) / (1 << _LEVELS)
+    half_height = share * LATITUDE_MAX
+    half_width = share * LONGITUDE_MAX * cos(max(0.0, abs(center.latitude) - half_height) * _RADIAN)
+    return center, EARTH_RADIUS_M * _RADIAN * hypot(half_width, half_height) + 1  # a metre for rounding errors
 
 
 def _neighbours_cover(number: int, levels: int, end: float, middle: float, reach: float) -> bool:

@@ -1,14 +1,16 @@
 """The geospatial commands, which store positions in sorted sets with their geohash as the score.
 
 A search reads only the members of up to nine geohash cells around its centre, regardless of the size of the set.
+With COUNT, it reads only the parts of those cells that may hold the nearest members, or the farthest for DESC.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain, islice
-from typing import Final, NamedTuple
+from heapq import heappop, heappush
+from itertools import chain, islice, pairwise
+from typing import Any, Final, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.args import double, integer, integer_or_error
@@ -29,6 +31,7 @@ _METRES: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _METRES_MAX: Final = 1e9  # exceeds any distance on Earth
 _BATCH_MEMBERS: Final = 1000
 _DENSE_MEMBERS: Final = 32  # in the centre cell; fewer take less time to read than to exclude
+_STEP_MEMBERS_MIN: Final = 16  # reading this many members takes about as long as dividing their cell
 
 _geo_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo")
 
@@ -249,42 +252,25 @@ class _Search:
         """Returns the matching members in the requested order. Raises RespError at the reply size limit."""
         if self.takes_any and not self.count:
             raise errors.generic("the ANY argument requires COUNT argument")
-        if self.value is None:
+        value, center, shape = self.value, self.center, self.shape
+        if value is None:
             return []
-        found: list[_Found] = []
-        keeps_best, meter = bool(self.count and not self.takes_any), Meter(self._tunables)
-        for each in islice(self._all(self.value), self.count if self.takes_any else None):
-            found.append(each)
-            meter.add(each.member)
-            if keeps_best and len(found) >= 2 * self.count:
-                found, meter = self._sorted(found), Meter(self._tunables)
-                meter.add_strings([kept.member for kept in found])
-        return self._sorted(found) if self.order or keeps_best else found
-
-    def _sorted(self, found: list[_Found]) -> list[_Found]:
-        """Sorts `found` stably by distance, nearest first unless DESC is given, and applies COUNT."""
-        return sorted(found, key=lambda each: each.distance, reverse=self.order == b"DESC")[: self.count or None]
-
-    def _all(self, value: SortedSetValue) -> Iterator[_Found]:
-        """Yields the matches in Redis's order. It may leave out those that are not among the COUNT nearest."""
-        center, shape = self.center, self.shape
         assert center is not None
         assert shape is not None
-        ranges = geohash.ranges(center, shape)
-        central = _positions(value, *ranges[0])
-        if len(central) < _DENSE_MEMBERS or self.takes_any:
-            spans = chain([central], (_positions(value, *each) for each in ranges[1:]))
-            return _matches(value, spans, center, shape)
-        radius = shape.radius if isinstance(shape, Circle) else _METRES_MAX
-        if 0 < 4 * self.count <= len(central) and self.order != b"DESC":
-            # Any COUNT matches limit the distance of the nearest, and those with close scores tend to be near.
-            at = value.position((geohash.score_of(center), b""))
-            around = range(max(central.start, at - self.count), min(central.stop, at + self.count))
-            distances = sorted(each.distance for each in _matches(value, [around], center, shape))
-            if len(distances) >= self.count:
-                radius = distances[self.count - 1]
-        ranges = geohash.narrowed(ranges, center, radius)
-        return _matches(value, (_positions(value, *each) for each in ranges), center, shape)
+        ranges, descends = geohash.ranges(center, shape), self.order == b"DESC"
+        selects = bool(self.count) and not self.takes_any
+        if selects:
+            step = min(max(_STEP_MEMBERS_MIN, self.count // 4), _BATCH_MEMBERS)
+            matches = _by_distance(value, ranges, center, shape, step, descends=descends)
+        else:
+            matches = _in_redis_order(value, ranges, center, shape)
+        found, meter = list[_Found](), Meter(self._tunables)
+        for each in islice(matches, self.count or None):
+            meter.add(each.member)
+            found.append(each)
+        if self.order and not selects:
+            found.sort(key=lambda each: each.distance, reverse=descends)
+        return found
 
     def execute(self, db: Db, ctx: Context, event: bytes) -> Reply:
         """Runs the search and returns the reply: the matches or, if they are stored at a key, their number.
@@ -323,6 +309,56 @@ def _matches(value: SortedSetValue, spans: Iterable[range], center: Point, shape
                 distance = shape.distance(center, point)
                 if distance is not None:
                     yield _Found(distance, member, score, point)
+
+
+def _in_redis_order(
+    value: SortedSetValue, ranges: list[tuple[int, int]], center: Point, shape: Shape
+) -> Iterator[_Found]:
+    """Yields the members of the cells `ranges` that are in `shape`, in the order of `ranges` and then by position."""
+    central = _positions(value, *ranges[0])
+    if len(central) >= _DENSE_MEMBERS and isinstance(shape, Circle):
+        ranges = geohash.narrowed(ranges, center, shape.radius)
+        return _matches(value, (_positions(value, *each) for each in ranges), center, shape)
+    return _matches(value, chain([central], (_positions(value, *each) for each in ranges[1:])), center, shape)
+
+
+def _by_distance(
+    value: SortedSetValue, ranges: list[tuple[int, int]], center: Point, shape: Shape, step: int, *, descends: bool
+) -> Iterator[_Found]:
+    """Yields what `_in_redis_order` does, sorted stably by distance, and reads members only as they are needed.
+
+    This is a best-first search. Its queue holds matches by their distance, and unread cells by the best distance that
+    a member of theirs could have. A cell with over `step` members is divided into quarters; any other is read.
+    """
+    sign = -1 if descends else 1
+    outline = shape.widened(0)  # for a polygon, a circle, whose cost does not depend on the corners
+    queue: list[tuple[float, int, int, Any]] = []  # signed distance, index in `ranges`, position, match or cell
+
+    def add_cell(index: int, first: int, end: int, span: range) -> None:
+        if span:
+            middle, radius = geohash.enclosing_circle(first, end)
+            if (distance := outline.widened(radius).distance(center, middle)) is not None:
+                heappush(queue, (sign * distance - radius, index, span.start, (first, end, span)))
+
+    for index, (first, end) in enumerate(ranges):
+        add_cell(index, first, end, _positions(value, first, end))
+    while queue:
+        _, index, _, item = heappop(queue)
+        if isinstance(item, _Found):
+            yield item
+            continue
+        first, end, span = item
+        if len(span) > step and (quarter := (end - first) // 4):
+            scores = range(first, end, quarter)
+            positions = [span.start, *[value.position((score, b"")) for score in scores[1:]], span.stop]
+            for score, (start, stop) in zip(scores, pairwise(positions), strict=True):
+                add_cell(index, score, score + quarter, range(start, stop))
+            continue
+        matches = list(_matches(value, [span[:step]], center, shape))
+        for at, each in enumerate(matches, span.start):
+            heappush(queue, (sign * each.distance, index, at, each))
+        if matches and (rest := span[step:]):  # the cell is of the finest grid, so all its members are at one point
+            heappush(queue, (sign * matches[0].distance, index, rest.start, (first, end, rest)))
 
 
 # --- GEOSEARCH ---

@@ -197,13 +197,74 @@ def test_a_search_in_a_dense_area_reads_fewer_members_for_the_same_reply(
     grid = [(x, y) for x in range(-15, 15) for y in range(-15, 15)]  # it has equal distances
     places = [((center.longitude + x / 1024 + 180) % 360 - 180, center.latitude + y / 2048) for x, y in grid]
     shard("GEOADD k " + " ".join(f"{x} {y} {at}" for at, (x, y) in enumerate(places)))
-    areas = "BYRADIUS 9 km COUNT 5", "BYBOX 9 0.1 km ASC COUNT 3", "BYRADIUS 500 m", "BYRADIUS 600 m DESC COUNT 3"
-    searches = [f"GEOSEARCH k FROMLONLAT {center.longitude} {center.latitude} {area}" for area in areas]
-    decoded: list[float] = []
-    point_of = geohash.point_of
-    monkeypatch.setattr(geohash, "point_of", lambda score: decoded.append(score) or point_of(score))
-    shard(searches[0])
-    assert len(decoded) < len(places) / 4 or center.longitude > 179
+    search = f"GEOSEARCH k FROMLONLAT {center.longitude} {center.latitude} BYRADIUS"
+    searches = [f"{search} {area}" for area in ("500 m", "600 m DESC", "700 m COUNT 40 ANY")]
+    decoded = count_decoded(monkeypatch)
+    shard(f"{search} 9 km COUNT 5")
+    assert len(decoded) < len(places) / 4
     replies = list(map(shard, searches))
     monkeypatch.setattr(geohash, "narrowed", lambda ranges, *_: ranges)
     assert list(map(shard, searches)) == replies
+
+
+def count_decoded(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Returns a list that collects every score that is decoded, whether of a member or of a cell."""
+    decoded: list[float] = []
+    point_of = geohash.point_of
+    monkeypatch.setattr(geohash, "point_of", lambda score: decoded.append(score) or point_of(score))
+    return decoded
+
+
+def test_count_limits_the_members_read_wherever_the_centre_is(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = random.Random(1)
+    shard("GEOADD k " + " ".join(f"{13 + rng.random()} {52 + rng.random()} {at}" for at in range(3000)))
+    shard("GEOADD k " + " ".join(f"10 50 depot{at}" for at in range(1000)))
+    decoded = count_decoded(monkeypatch)
+    for area, expected in {
+        "FROMLONLAT 12.5 52.5 BYRADIUS 100 km": 10, "FROMLONLAT 12.5 52.5 BYRADIUS 30 km": 0,
+        "FROMLONLAT 12.5 52.5 BYBOX 100 100 km": 10, "FROMLONLAT 12.5 52.5 BYBOX 60 60 km": 0,
+        "FROMLONLAT 13.5 52.5 BYRADIUS 100 km DESC": 10, "FROMLONLAT 170 60 BYRADIUS 20000 km": 10,
+        "BYPOLYGON 3 11 52 11 53 14.5 52.5": 10, "FROMLONLAT 10 50.1 BYRADIUS 50 km": 10,
+    }.items():  # fmt: skip
+        decoded.clear()
+        assert len(shard(f"GEOSEARCH k {area} COUNT 10")) == expected, area
+        assert len(decoded) < 400, area
+
+
+@pytest.mark.parametrize("seed", seeds(quick=1, total=8))
+def test_count_selects_the_start_of_the_whole_reply(shard: OneShard, seed: int) -> None:
+    """The members form clusters of any size, also at the edges of the map, and many are at equal distances."""
+    rng = random.Random(seed)
+    towns = [Point(180, LATITUDE_MAX), Point(-180, -20), Point(0, 0), random_point(rng)]
+
+    def near(town: Point) -> str:
+        step = rng.choice((0, 1e-6, 1e-3, 0.1, 9))
+        longitude, latitude = (degrees + step * rng.randint(-5, 5) for degrees in town)
+        longitude = longitude if abs(longitude) <= 180 else longitude % 360 - 360 * (longitude % 360 > 180)
+        return f"{longitude} {max(-LATITUDE_MAX, min(latitude, LATITUDE_MAX))}"
+
+    shard("GEOADD k " + " ".join(f"{near(rng.choice(towns))} {at}" for at in range(500)))
+    for _ in range(40):
+        town, (width, height) = rng.choice(towns), (10 ** rng.uniform(0, 7.7) for _ in range(2))
+        area = rng.choice(
+            (
+                f"FROMLONLAT {near(town)} BYRADIUS {width} m",
+                f"FROMLONLAT {near(town)} BYBOX {width} {height} m",
+                "BYPOLYGON 4 " + " ".join(near(town) for _ in range(4)),
+            )
+        )
+        search, count = f"GEOSEARCH k {area} {rng.choice(('ASC', 'DESC'))} WITHDIST", rng.choice((1, 5, 40, 600))
+        assert shard(f"{search} COUNT {count}") == shard(search)[:count], (search, count)
+
+
+def test_a_widened_shape_reaches_the_middle_of_every_cell_that_the_shape_touches() -> None:
+    rng = random.Random(1)
+    for _ in range(2000):
+        center, score, size = random_point(rng), geohash.score_of(random_point(rng)), 4 ** rng.randrange(26)
+        point, first = geohash.point_of(score), score - score % size
+        middle, radius = geohash.enclosing_circle(first, first + size)
+        assert geohash.distance(middle, point) < radius
+        meridian = Point(center.longitude, point.latitude)
+        box = Box(2 * geohash.distance(point, meridian), 2 * geohash.distance(center, meridian))
+        for shape in (box, Circle(geohash.distance(center, point))):  # the point is on its edge
+            assert shape.widened(radius).distance(center, middle) is not None
