@@ -13,7 +13,7 @@ from typing import Any, Final
 from respkv import errors
 from respkv.commands.core.args import double, integer
 from respkv.commands.core.context import Context
-from respkv.commands.core.reads import ALL_ITEMS
+from respkv.commands.core.reads import ItemRanges
 from respkv.commands.core.results import store
 from respkv.commands.core.table import KeySpec, Spec, command
 from respkv.keyspace.collections.hashes import HashValue
@@ -105,6 +105,13 @@ class _Order:
         """Returns the half-open range that LIMIT selects from `length` elements."""
         start = min(max(self.offset, 0), length)
         return start, length if self.count < 0 else min(start + self.count, length)
+
+
+def _ranges_read(args: list[bytes], length: int) -> list[tuple[int, int]]:
+    """Predicts the elements of a list that SORT reads: all, or only those within LIMIT if it does not sort."""
+    order = _Order(args, may_store=True)
+    start, stop = (0, length) if order.sorts else order.limit_range(length)
+    return [(length - stop, length - start) if order.descends else (start, stop)]
 
 
 def _slice(db: Db, value: ListValue | SetValue | SortedSetValue, start: int, stop: int) -> list[bytes]:
@@ -266,7 +273,7 @@ def _sort_keys(args: Sequence[bytes]) -> list[bytes]:
     arity=-2,
     flags="write denyoom movablekeys",
     keys=(1, 1, 1),
-    reads=ALL_ITEMS,
+    reads=ItemRanges(_ranges_read),
     group="generic",
     group_category=False,
     key_specs=(KeySpec(1, 0, 1, _FLAGS), _PATTERN_KEYS, _STORE_KEY),
@@ -292,7 +299,7 @@ def sort(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=-2,
     flags="readonly movablekeys",
     keys=(1, 1, 1),
-    reads=ALL_ITEMS,
+    reads=ItemRanges(_ranges_read),
     group="generic",
     group_category=False,
     key_specs=(KeySpec(1, 0, 1, _FLAGS), _PATTERN_KEYS),

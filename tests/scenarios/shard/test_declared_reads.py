@@ -80,7 +80,10 @@ EXAMPLES = {
         "BZPOPMIN BZPOPMAX": "zset 0",
     },
     "list": {
-        "SORT SORT_RO LPOP RPOP": "list",
+        "SORT SORT_RO": "list LIMIT 0 5 ALPHA",
+        "SORT": "list BY nosort LIMIT 40 20",
+        "SORT_RO": "list BY nosort LIMIT 40 20 DESC",
+        "LPOP RPOP": "list",
         "LRANGE": "list 40 -240",
         "BLPOP BRPOP LPUSH LPUSHX RPUSH RPUSHX": "list 0",
         "LMOVE": "list list LEFT RIGHT",
@@ -147,7 +150,7 @@ def test_a_prefetch_fetches_what_the_command_reads_and_little_else(key):
             requests_max = cold.counts(sim, "a").requests + 2 * (args[0] in PARTLY_PREDICTED)
             assert not isinstance(sim.call("a", args), Exception), args
             assert cold.counts(sim, "a").requests <= requests_max, args
-            if not (reads is ALL_ITEMS or args[-1] in (b"GET", b"+")):
+            if b"nosort" in args or not (reads is ALL_ITEMS or args[-1] in (b"GET", b"+", b"ALPHA")):
                 assert size_bytes < whole_bytes * 0.75, args
 
 
