@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import filterfalse, islice, repeat
+from typing import Final
 
 from respkv import errors
 from respkv.commands.core.args import at_least
@@ -16,9 +17,11 @@ from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SET
-from respkv.keyspace.suspension import CheckedList, in_chunks, map_in_chunks
+from respkv.keyspace.suspension import CHUNK_ITEMS, CheckedList, map_in_chunks
 from respkv.reply import OrderedSet, Reply
 from respkv.reply_limit import Meter
+
+_STEP_MIN: Final = 16  # smaller steps would slow down an intersection with few matches
 
 _set_write = partial(command, flags="write fast", keys=(1, 1, 1), group="set", since="1.0.0")
 _set_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="set", since="1.0.0")
@@ -204,18 +207,20 @@ def _sets(db: Db, keys: Iterable[bytes]) -> list[SetValue | None]:
     return map_in_chunks(partial(db.collection, SetValue), keys, db.suspender.check)
 
 
-def _intersection(db: Db, keys: list[bytes]) -> Iterable[bytes]:
-    """Yields the members of the intersection of the sets at `keys`."""
+def _intersection(db: Db, keys: list[bytes], step: int = CHUNK_ITEMS) -> Iterable[bytes]:
+    """Yields the members of the intersection of the sets at `keys`. It looks up `step` candidates at a time."""
     keys = list(dict.fromkeys(keys))
     found = [value for value in _sets(db, keys) if value is not None]
     if len(found) < len(keys):
         return
     smallest, *others = sorted(found, key=len)
     for data in smallest.by_page():
-        for members in in_chunks(data, db.suspender.check):  # a page grows without bounds until it is written
+        rest = iter(data)
+        while members := list(islice(rest, step)):  # a page grows without bounds until it is written
             for value in others:
                 members = list(filter(value.__contains__, members))
             yield from members
+            db.suspender.check()
 
 
 def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
@@ -305,7 +310,8 @@ def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
         if args[position].upper() != b"LIMIT" or position + 1 == len(args):
             raise errors.syntax()
         limit = at_least(0, args[position + 1], "LIMIT can't be negative")
-    return sum(1 for _ in islice(_intersection(db, args[2 : 2 + count]), limit or None))
+    step = max(limit, _STEP_MIN) if 0 < limit < CHUNK_ITEMS else CHUNK_ITEMS
+    return sum(1 for _ in islice(_intersection(db, args[2 : 2 + count], step), limit or None))
 
 
 @_combination_read("SUNION", arity=-2, reads=ALL_ITEMS, summary="Return the union of sets", complexity=_ALL_COMPLEXITY)

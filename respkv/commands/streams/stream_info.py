@@ -102,7 +102,7 @@ def _consumers(db: Db, key: bytes, stream: StreamValue, group: Group) -> Iterato
 
 
 def _full_group(db: Db, ctx: Context, key: bytes, stream: StreamValue, group: Group, count: int | None) -> Reply:
-    pending, counts = islice(stream.pending(group), count), stream.pending_counts(group)
+    pending, owned = islice(stream.pending(group), count), stream.pending_by_consumer(group, count)
     total = stream.pending_count(group)
     shows_nacked = version_number(ctx.redis_version()) >= _NACKED_COUNT_SINCE
     return {
@@ -111,11 +111,10 @@ def _full_group(db: Db, ctx: Context, key: bytes, stream: StreamValue, group: Gr
         b"entries-read": group.entries_read,
         b"lag": lag(stream, group),
         b"pel-count": total,
-        **({b"nacked-count": total - sum(counts.values())} if shows_nacked else {}),
+        **({b"nacked-count": total - sum(own for own, _ in owned.values())} if shows_nacked else {}),
         b"pending": [[format_id(each.id), each.consumer, *each[2:]] for each in pending],
         b"consumers": [
-            _full_consumer(each, counts.get(each.name, 0), islice(stream.pending_of(group, each.name), count))
-            for each in _consumers(db, key, stream, group)
+            _full_consumer(each, *owned.get(each.name, (0, []))) for each in _consumers(db, key, stream, group)
         ],
     }
 

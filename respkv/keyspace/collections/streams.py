@@ -20,6 +20,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
+from heapq import heappop, heappush
 from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -354,6 +355,17 @@ class StreamValue(Collection):
             return self._index(group, OwnerIndex).counts()
         return Counter(each.consumer for each in self.pending(group) if not each.is_free)
 
+    def pending_by_consumer(self, group: Group, count: int | None) -> dict[bytes, tuple[int, list[Pending]]]:
+        """For each consumer that has pending entries, their number and the first `count` of them (all if None)."""
+        if count is not None and self._needs_index(group, OwnerIndex):
+            counts = self.pending_counts(group)
+            return {name: (counts[name], list(islice(self.pending_of(group, name), count))) for name in counts}
+        found: dict[bytes, list[Pending]] = {}
+        for each in self.pending(group):
+            if not each.is_free:
+                found.setdefault(each.consumer, []).append(each)
+        return {name: (len(own), own[:count]) for name, own in found.items()}
+
     def pending_by_delivery(self, group: Group) -> Iterator[Pending]:
         """Yields the pending entries of `group`, ordered by delivery time and then by id."""
         if self._needs_index(group, DeliveryIndex):
@@ -390,28 +402,42 @@ class StreamValue(Collection):
 
     def is_done(self, entry_id: bytes) -> bool:
         """Whether every consumer group has read and acknowledged the entry."""
-        return all(
-            entry_id <= group.last_id and self.pending_entry(group, entry_id) is None for group in list(self.groups())
-        )
+        return all(entry_id <= group.last_id and self.pending_entry(group, entry_id) is None for group in self.groups())
 
     def trim_done(self, count: int, stop: int) -> int:
         """Deletes up to `count` entries that every group has read and acknowledged, among the first `stop` entries.
         Returns their number. The entries between two pending ones are deleted as a range."""
-        groups, kept, removed = list(self.groups()), 0, 0
+        groups, position, removed = list(self.groups()), 0, 0
         stop = min(stop, self.count_before(min((group.last_id for group in groups), default=ID_MAX) + b"\0"))
-        while removed < count and kept + removed < stop:
-            first = self.id_at(kept)
-            if any(self.pending_entry(group, first) for group in groups):
-                kept += 1
+        # A heap of each group's next pending id, so that a group is looked up again only once that id is passed.
+        upcoming = [(FIRST, group) for group in groups]
+        while removed < count and position + removed < stop:
+            first, left = self.id_at(position), stop - position - removed
+            while upcoming and upcoming[0][0] < first:
+                _, group = heappop(upcoming)
+                if (pending := next(self.pending(group, first), None)) is not None:
+                    heappush(upcoming, (pending.id, group))
+            if upcoming and upcoming[0][0] == first:
+                position += self._pending_in_a_row(upcoming[0][1], first, left)
                 continue
-            here = min(count, stop - kept) - removed
-            if here > 1 and (ids := [each.id for group in groups for each in islice(self.pending(group, first), 1)]):
-                here = min(here, self.count_before(min(ids)) - kept)
-            last = self.id_at(kept + here - 1)
-            self._remove_range(_ENTRIES, kept, here)
+            here = min(count - removed, left)
+            if here > 1 and upcoming:
+                here = min(here, self.count_before(upcoming[0][0]) - position)
+            last = self.id_at(position + here - 1)
+            self._remove_range(_ENTRIES, position, here)
             self.root.head[1] = max(self.max_deleted_id, last)
             removed += here
         return removed
+
+    def _pending_in_a_row(self, group: Group, first: bytes, count_max: int) -> int:
+        """Counts up to `count_max` entries from `first` on, as long as each is the next pending entry of `group`."""
+        prefix, count = PENDING + _number(group), 0
+        rows = zip(self._rows(_ENTRIES, first), self._rows(_GROUPS, prefix + first, prefix + ID_MAX), strict=False)
+        for (entry_id, _), (key, _) in islice(rows, count_max):
+            if key != prefix + entry_id:
+                break
+            count += 1
+        return count
 
     def forget_oldest(self, count: int) -> None:
         """Does `forget` for the first `count` entries, of which it visits only the pending ones."""

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -18,6 +17,7 @@ from respkv.reply import RespError
 from respkv.tunables import Tunables
 from tests.support.one_leader import Leader, leading, ops
 from tests.support.seeds import seeds
+from tests.support.stream_rows import count_rows
 
 PENDING = 3000
 CONSUMERS = ("a", "b", "c")
@@ -30,25 +30,6 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
         leader("XGROUP CREATE s g 0 MKSTREAM", *[f"XADD s {number + 1} f v" for number in range(PENDING)])
         leader(f"XREADGROUP GROUP g busy COUNT {PENDING - 2} STREAMS s >", "XREADGROUP GROUP g quiet STREAMS s >")
         yield leader
-
-
-def count_rows(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """Returns a list that collects the key of every row that is scanned or looked up."""
-    keys: list[bytes] = []
-    rows, get = StreamValue._rows, StreamValue._get
-
-    def counted_rows(*args: Any) -> Iterator[tuple[bytes, Any]]:
-        for key, row in rows(*args):
-            keys.append(key)
-            yield key, row
-
-    def counted_get(stream: StreamValue, order: int, key: bytes) -> Any:
-        keys.append(key)
-        return get(stream, order, key)
-
-    monkeypatch.setattr(StreamValue, "_rows", counted_rows)
-    monkeypatch.setattr(StreamValue, "_get", counted_get)
-    return keys
 
 
 @pytest.mark.parametrize(
