@@ -6,6 +6,8 @@ commands wait until it is answered.
 When the slot of one of its keys moves to another shard, a command is *rerouted*: it is withdrawn from the wait queues,
 and submitted again with its original deadline, arrival time and stream IDs. If it times out meanwhile and has not
 checked all its keys yet, it is submitted again only to do that.
+
+An XREAD whose reply was lost (`respkv.shard.pipeline.logged_replies`) is submitted again in the same way.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.hooks import Hooks
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.entry import OMITTED_REPLY
 from respkv.shard.protocol.runs import command_of
 
 _WITHDRAWN: Final = errors.try_again("the slot is moving")  # compared by identity, and never sent to a client
@@ -201,11 +204,12 @@ class BlockedCall:
         return isinstance(self._final_reply, RespError) or (self._final_reply is not None and self._has_checked_keys)
 
     def _on_reply(self, reply: Reply) -> None:
-        if reply is not _WITHDRAWN:
+        is_lost = isinstance(reply, RespError) and reply == OMITTED_REPLY
+        if reply is not _WITHDRAWN and not is_lost:
             self._end(reply)
             return
         assert self._waiting is not None
-        self._has_checked_keys |= self._waiting.has_checked_keys
+        self._has_checked_keys |= self._waiting.has_checked_keys and not is_lost
         if self._may_end:
             self._end(self._final_reply)
         else:

@@ -155,7 +155,7 @@ class BlockedClients:
     def pass_on(self, peek: BlockedClient) -> None:
         """Tells the leader that the client of a woken peek takes no more data. The leader's timer covers a failure."""
         if peek.registration is Registration.QUEUED:
-            submit(self._batcher.write, Withdraw(self._node, peek.number, peek.known).encode(), None, peek.client)
+            self._withdraw_answered(peek)
 
     # -- requests to the leader
 
@@ -206,6 +206,8 @@ class BlockedClients:
                 self._enter(blocked, State.WAITING)
             if is_stale and blocked.state in (State.WAITING, State.SERVED):
                 self._register(blocked)
+            elif not is_first and blocked.state is State.DONE:  # a served stream reader, whose entries are gone
+                self._withdraw_answered(blocked)
             if is_first and blocked.on_queued is not None and blocked.state is State.WAITING:
                 blocked.on_queued(reply[1])
         elif is_first and blocked.state in HAS_OUTCOME:  # the reply has come after the withdrawal
@@ -232,6 +234,9 @@ class BlockedClients:
         args = Withdraw(self._node, blocked.number, known).encode()
         on_reply = partial(self._on_withdrawn, blocked, known=known)
         submit(self._batcher.write, args, on_reply, blocked.client, partial(self._on_withdraw_failed, blocked))
+
+    def _withdraw_answered(self, blocked: BlockedClient) -> None:
+        submit(self._batcher.write, Withdraw(self._node, blocked.number, blocked.known).encode(), None, blocked.client)
 
     def _on_withdrawn(self, blocked: BlockedClient, reply: Any, known: int) -> None:
         if reply is None:
@@ -376,9 +381,10 @@ class BlockedClients:
         machine = self._state.reader
         if machine is None:
             return
-        for (node, number), reply in result.served:
+        for name, reply in result.served:
             encoded = encode_replies([reply], self._batcher.tunables.entry_replies_bytes_max)
-            machine.wait_queues.note(machine.applied, (node, number), encoded)
+            machine.wait_queues.note(machine.applied, name, encoded)
+        for (node, number), reply in (*result.served, *result.served_readers):
             if node == self._node:
                 self.complete(number, reply)
             else:

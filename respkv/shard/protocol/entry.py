@@ -7,7 +7,8 @@ An entry is a zero byte followed by the MessagePack array `[now_ms, origins, wri
   outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.peers.codec`, and
   is empty if it would exceed `entry_replies_bytes_max`. An error may replace the reply to a large read
   (`respkv.shard.pipeline.logged_replies`). `request` is the number that `node` gave the request. If the entry completes
-  a blocking command such as BLPOP, `request` is instead the negated number of the blocked client.
+  a blocking command such as BLPOP, `request` is instead the negated number of the blocked client. Clients in
+  XREAD are not listed.
 - `writes`: records in columns, as `[0, buckets, keys, sizes, records, fields]` (`storage.batch.Columns`). `records` is
   the concatenation of the records, and `sizes` has their lengths. `fields` has each record's expiry time, or a marker
   for a deletion or a flush. Plain SETs appear as the client's node encoded them, without `fields`.

@@ -21,6 +21,7 @@ KINDS = {
     1: {27, 57, 58, 59, 62, 63, *range(71, 75), 78, 182},
     2: {28, 29},
     3: set(),  # a node awaits the response if its logged replies omit a read
+    4: set(),  # a node repeats a blocking XREAD whose reply is omitted and lost
 }
 
 

@@ -6,7 +6,7 @@ from respkv.cluster.map import NEWEST_VERSION
 from respkv.peers.messages import Greeting
 from respkv.shard.overload.costs import signature_of
 from respkv.shard.protocol.entry import OMITTED_REPLY
-from respkv.shard.protocol.messages import FORWARD, FORWARDED
+from respkv.shard.protocol.messages import FORWARD, FORWARDED, SERVED
 from tests.scenarios.shard.support import last_index
 from tests.sim.cluster import Sim
 
@@ -84,6 +84,8 @@ READS = {
         [b"OK", b"QUEUED", b"QUEUED", [1, LOST]],
     ),
     "script": (["INCR n", READING_SCRIPT], [1, PAGE], [1, LOST]),
+    "SORT without STORE": (["INCR n", "SORT jobs ALPHA"], [1, [JOB]], [1, LOST]),
+    "GETEX without options": (["INCR n", "GETEX page"], [1, PAGE], [1, LOST]),
     "after a write of the key": (["PERSIST page", "INCR n", "GET page"], [0, 1, PAGE], [0, 1, LOST]),
 }
 
@@ -109,12 +111,7 @@ def test_only_the_large_read_fails_if_the_response_is_lost(sim, name, fault, cas
     commands, _, expected = READS[case]
     client, held = send_without_response(sim, name, *commands)
     held.discard()
-    if fault == "killed":
-        sim.kill("a")
-    elif fault == "silent":
-        sim.isolate("a")
-    else:
-        sim.reconnect("a", name)
+    lose_leader_or_link(sim, name, fault)
     assert replies(client, len(commands)) == expected
     assert sim.call(name, "GET n") == b"1"
 
@@ -140,6 +137,7 @@ def test_a_large_read_survives_a_leadership_transfer_that_overtakes_its_response
         (["MULTI", "GET page", "FLUSHDB", "EXEC"], [b"OK", b"QUEUED", b"QUEUED", [PAGE, b"OK"]]),
         (["INCR n", "GET page", ["EVAL", "return redis.call('DEL', 'page')", 0]], [1, PAGE, 1]),
         (["INCR n", ["EVAL", "return redis.call('GET', 'page')", 0], "DEL page"], [1, PAGE, 1]),
+        (["INCR n", "GET page", "SORT jobs ALPHA STORE page"], [1, PAGE, 1]),
     ],
     ids=[
         "pop",
@@ -151,6 +149,7 @@ def test_a_large_read_survives_a_leadership_transfer_that_overtakes_its_response
         "flushed",
         "undeclared deletion",
         "undeclared read",
+        "SORT with STORE",
     ],
 )
 def test_a_reply_that_cannot_be_read_again_survives_the_loss_of_the_leader(sim, commands, expected):
@@ -158,6 +157,22 @@ def test_a_reply_that_cannot_be_read_again_survives_the_loss_of_the_leader(sim, 
     held.discard()
     sim.kill("a")
     assert replies(client, len(commands)) == expected
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [("BLPOP other 0", LOST), ("XREAD BLOCK 0 STREAMS other $", LOST), ("BLPOP jobs 0", [JOB])],
+)
+def test_a_blocking_command_keeps_only_the_reads_of_its_keys_in_the_log(sim, command, expected):
+    held, client, other = sim.hold(FORWARDED), sim.connect("b"), sim.connect("b")
+    client.send("INCR n", "LRANGE jobs 0 -1")
+    other.send("INCR m", command)
+    sim.run_until(lambda: held.messages)
+    sim.wait_caught_up()
+    assert len(held.messages) == 1
+    held.discard()
+    sim.kill("a")
+    assert replies(client, 2) == [1, expected]
 
 
 def test_a_popping_script_is_recognized_behind_another_batch_of_its_entry(sim):
@@ -180,3 +195,83 @@ def test_nothing_is_omitted_for_a_node_of_an_earlier_release(sim):
     held.discard()
     sim.kill("a")
     assert replies(client, 2) == [1, PAGE]
+
+
+TEXT = b"t" * 900
+FEED = [[b"feed", [[b"1-0", [b"text", TEXT]]]]]
+ADD = ["XADD", "feed", "1", "text", TEXT]
+
+
+def follow(
+    sim,
+    names,
+):
+    readers = [sim.send(name, "XREAD BLOCK 0 STREAMS feed $") for name in names]
+    sim.run(0.2)
+    return readers
+
+
+def test_an_entry_is_logged_once_however_many_clients_follow_its_stream(sim):
+    readers = follow(sim, "abd" * 10)
+    sim.call("a", "INCR n")  # its entry carries the replies to the registrations
+    sim.wait_caught_up()
+    before = last_index(sim, "a")
+    sim.call("a", ADD)
+    assert [reader.reply() for reader in readers] == [FEED] * 30
+    sim.wait_caught_up()
+    assert logged_bytes(sim, before) < 2 * len(TEXT)
+
+
+@pytest.mark.parametrize(("protocol", "is_logged"), [(3, True), (4, False)])
+def test_the_entries_that_a_blocking_read_finds_at_once_are_logged_only_for_an_earlier_release(
+    sim, protocol, is_logged
+):
+    sim["b"].greeting = Greeting(NEWEST_VERSION, protocol=protocol)
+    sim.call("a", ADD)
+    before = last_index(sim, "a")
+    assert sim.connect("b").pipeline("INCR n", "XREAD BLOCK 0 STREAMS feed 0") == [1, FEED]
+    sim.call("a", "INCR n")
+    sim.wait_caught_up()
+    assert (logged_bytes(sim, before) > len(TEXT)) == is_logged
+
+
+def lose_leader_or_link(sim, name, fault):
+    if fault == "killed":
+        sim.kill("a")
+    elif fault == "silent":
+        sim.isolate("a")
+    else:
+        sim.reconnect("a", name)
+
+
+@pytest.mark.parametrize("name", "bd")
+@pytest.mark.parametrize("fault", ["killed", "silent", "reconnected"])
+def test_a_reader_whose_reply_is_lost_is_served_again(sim, name, fault):
+    (reader,), lost = follow(sim, name), sim.hold(SERVED)
+    sim.call("a", ADD)
+    sim.wait_caught_up()
+    assert lost.messages
+    lost.discard()
+    lose_leader_or_link(sim, name, fault)
+    assert reader.reply() == FEED
+
+
+@pytest.mark.parametrize("name", "bd")
+@pytest.mark.parametrize(("fault", "timeout_ms"), [("killed", 0), ("silent", 200), ("reconnected", 0)])
+def test_a_blocking_read_whose_response_is_lost_is_repeated_also_after_its_timeout(sim, name, fault, timeout_ms):
+    sim.call("a", ADD)
+    client, held = send_without_response(sim, name, "INCR n", f"XREAD BLOCK {timeout_ms} STREAMS feed 0")
+    held.discard()
+    lose_leader_or_link(sim, name, fault)
+    assert replies(client, 2) == [1, FEED]
+
+
+def test_a_reader_that_registers_again_after_its_entry_was_deleted_leaves_no_waiter(sim):
+    (reader,), forwards = follow(sim, "b"), sim.hold(FORWARD)
+    sim.act("b", sim.handle("b").blocked.register_again)
+    sim.call("a", ADD)
+    assert reader.reply() == FEED
+    sim.call("a", "DEL feed")
+    forwards.release()
+    sim.run(0.1)
+    assert not sim.handle("a").machine.wait_queues.of_key

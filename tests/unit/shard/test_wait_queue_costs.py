@@ -35,7 +35,8 @@ def served_by(leader: Leader, *lines: str) -> list[int]:
     """Applies the commands, and returns the numbers of the clients that they served, in order."""
     result = leader.run(ops(*lines))
     leader.commit(result)
-    return [number for (_, number), _ in result.served]
+    numbers = {id(reply): number for (_, number), reply in (*result.served, *result.served_readers)}
+    return [numbers[id(delivery.reply)] for delivery in result.deliveries]
 
 
 def count_calls(monkeypatch: pytest.MonkeyPatch, *methods: tuple[type, str]) -> Counter[str]:
