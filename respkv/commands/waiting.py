@@ -8,22 +8,24 @@ command when the key has data.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.args import double, pop_count
 from respkv.commands.core.table import resolve, spec_keys
-from respkv.commands.streams.stream_groups import find_group, note_poll
+from respkv.commands.streams.stream_groups import claimable, claimable_at_ms, find_group, note_poll
 from respkv.commands.streams.stream_ids import after, format_id, parse_id
 from respkv.commands.streams.streams import read_from, reading_of
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
-from respkv.keyspace.collections.streams import StreamValue
+from respkv.keyspace.collections.streams import Group, StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.values import LIST, SORTED_SET, STREAM
 from respkv.reply import PairMap, RespError
 
 UNLIMITED: Final = 1 << 63
+_CLAIMABLE_COUNTED_MAX: Final = 100  # each one is a lookup; claiming them causes the next count
 _SECONDS_END: Final = (1 << 63) / 1000
 _TIMEOUT_FIRST: Final = frozenset(("blmpop", "bzmpop"))  # their timeout is the first argument, not the last
 _KEY_COUNT_AT: Final = {"lmpop": 1, "zmpop": 1, "blmpop": 2, "bzmpop": 2}  # the index of `numkeys`
@@ -92,7 +94,7 @@ class Condition(NamedTuple):
         return group is None or stream.last_id > group.last_id
 
     def holds(self, db: Db, key: bytes) -> bool:
-        """Whether the blocked command would get an element, a new stream entry or an error from `key`."""
+        """Whether the blocked command would get an element, a stream entry or an error from `key`."""
         found = db.type_of(key)
         if found != self.type:
             return bool(found) or self.group is not None
@@ -102,14 +104,14 @@ class Condition(NamedTuple):
         last_read = self.after_id
         if self.group is not None:
             group = stream.group(self.group)
-            if group is None:
+            if group is None or self._count_claimable(db, stream, group, 1):
                 return True
             last_read = group.last_id
         last = next(stream.entries_backwards(), None)
         return last is not None and last.id > last_read
 
     def supply(self, db: Db, key: bytes) -> int | None:
-        """Returns how many elements or new entries `key` has for a pop or XREADGROUP, or None if the group is gone."""
+        """Returns how many elements or entries `key` has for a pop or XREADGROUP, or None if the group is gone."""
         if db.type_of(key) != self.type:
             return 0 if self.group is None else None
         if self.group is None:
@@ -121,7 +123,22 @@ class Condition(NamedTuple):
         if group is None:
             return None
         start = after(group.last_id) if stream.last_id > group.last_id else None
-        return 0 if start is None else len(stream) - stream.count_before(start)
+        new = 0 if start is None else len(stream) - stream.count_before(start)
+        return new + self._count_claimable(db, stream, group, _CLAIMABLE_COUNTED_MAX)
+
+    def _count_claimable(self, db: Db, stream: StreamValue, group: Group, count_max: int) -> int:
+        if self.claim_ms is None:
+            return 0
+        return sum(1 for _ in islice(claimable(db, stream, group, self.claim_ms), count_max))
+
+    def claim_time_ms(self, db: Db, key: bytes) -> int | None:
+        """Returns when an XREADGROUP with CLAIM may find an idle entry at `key`, or None if that needs a write."""
+        if self.claim_ms is None or db.type_of(key) != STREAM:
+            return None
+        stream = db.collection(StreamValue, key)
+        assert stream is not None
+        group = stream.group(self.group or b"")
+        return None if group is None else claimable_at_ms(db, stream, group, self.claim_ms)
 
 
 def demand_of(args: Sequence[bytes]) -> int:

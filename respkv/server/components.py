@@ -357,7 +357,7 @@ class ServerComponents:
         self.cluster_view = ViewRouter(router, self.clock.now, node.tunables)
         self.acks = Acks(handles, messenger, node.tunables)
         self.stale_reads = StaleReads(handles, self.clock)
-        self.waiter_nodes = WaiterNodes(handles, messenger)
+        self.waiter_nodes = WaiterNodes(handles, messenger, lambda: self.pause.active)
 
     def _build_clients(self, node: NodeParts) -> None:
         self.limits = Limits()

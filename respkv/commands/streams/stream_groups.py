@@ -7,7 +7,7 @@ entry's ID, consumer, last delivery time and delivery count. A `Reading` holds t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice, takewhile
 from typing import Final
@@ -186,16 +186,32 @@ def _start_group_read(db: Db, reading: Reading, key: bytes, text: bytes) -> tupl
     return stream, group, None if start == ID_MAX else start
 
 
-def _idle_entries(
-    db: Db, stream: StreamValue, group: Group, idle_ms: int, limit: int | None, meter: Meter
-) -> list[tuple[Entry, Pending]]:
-    """Returns the pending entries that still exist and have been idle for at least `idle_ms`, longest idle first."""
+def claimable(db: Db, stream: StreamValue, group: Group, idle_ms: int) -> Iterator[tuple[Entry, Pending]]:
+    """Yields the pending entries that still exist and have been idle for at least `idle_ms`, longest idle first."""
     latest_ms = now_ms_of(db) - idle_ms
     due = takewhile(lambda each: each.delivered_ms <= latest_ms, stream.pending_by_delivery(group))
     entries = ((stream.entry(each.id), each) for each in due)
-    present = ((entry, pending) for entry, pending in entries if entry is not None)
+    return ((entry, pending) for entry, pending in entries if entry is not None)
+
+
+def claimable_at_ms(db: Db, stream: StreamValue, group: Group, idle_ms: int) -> int | None:
+    """Returns the earliest time (as in `now_ms_of`) at which `claimable` may yield an entry, or None if it never will.
+
+    Only idle entries are checked for existence, so that a write does not scan all the deleted ones.
+    """
+    latest_ms = now_ms_of(db) - idle_ms
+    for pending in stream.pending_by_delivery(group):
+        if pending.delivered_ms > latest_ms or stream.entry(pending.id) is not None:
+            return pending.delivered_ms + idle_ms
+    return None
+
+
+def _idle_entries(
+    db: Db, stream: StreamValue, group: Group, idle_ms: int, limit: int | None, meter: Meter
+) -> list[tuple[Entry, Pending]]:
+    """Returns up to `limit` of the `claimable` entries, and adds their size to `meter`."""
     found = []
-    for entry, pending in islice(present, limit):
+    for entry, pending in islice(claimable(db, stream, group, idle_ms), limit):
         meter.add(entry_reply(entry))
         found.append((entry, pending))
     return found

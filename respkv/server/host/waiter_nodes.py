@@ -11,13 +11,14 @@ back, because the client may have received them.
 
 Nodes that do not support cluster version 4 are not probed.
 
-The same tick times the peeks that the leader has woken (`respkv.shard.state.wait_queues`).
+The same tick times the peeks that the leader has woken, and the waiters that claim idle stream entries
+(`respkv.shard.state.wait_queues`).
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -75,13 +76,17 @@ class _Peer:
 
 
 class WaiterNodes(Service):
-    """Probes the nodes that have waiters on this node's shards, and answers the probes of other leaders."""
+    """Probes the nodes that have waiters on this node's shards, and answers the probes of other leaders.
+
+    `is_paused` returns whether CLIENT PAUSE is in effect. No idle entry is claimed meanwhile, because that is a write.
+    """
 
     messages = (WaiterProbe, WaiterProbeAck, WaitersDropped)
 
-    def __init__(self, handles: Sequence[ShardHandle], messenger: Messenger) -> None:
+    def __init__(self, handles: Sequence[ShardHandle], messenger: Messenger, is_paused: Callable[[], bool]) -> None:
         self._handles = handles
         self._messenger = messenger
+        self._is_paused = is_paused
         self._peers: dict[str, _Peer] = {}
 
     def on_deliveries(self, deliveries: Sequence[Delivery]) -> None:
@@ -99,9 +104,10 @@ class WaiterNodes(Service):
     def tick(self) -> None:
         nodes: set[str] = set()
         for handle in self._handles:
-            if handle.leads and handle.machine is not None:
-                nodes.update(handle.machine.wait_queues.count_by_node)
-                if handle.machine.wait_queues.tick():
+            if handle.leads and (machine := handle.machine) is not None:
+                queues, now_ms = machine.wait_queues, machine.next_timestamp_ms() - machine.db.ahead_ms
+                nodes.update(queues.count_by_node)
+                if queues.tick() or (queues.has_idle_entries(now_ms) and not self._is_paused()):
                     handle.submit(list(REVIEW))
         nodes.update(node for node, peer in self._peers.items() if peer.silent_ticks > SILENT_TICKS)
         for node in sorted(nodes - {self._messenger.node}):

@@ -77,7 +77,10 @@ class Withdraw(NamedTuple):
 
 
 REVIEW: Final = Withdraw("", 0, 0).encode()
-"""Makes the leader replace the woken clients that have not acted. It names no client, so older leaders ignore it."""
+"""Makes the leader replace the woken clients that have not acted, and serve those that can claim an idle entry.
+
+It names no client, so older leaders ignore it.
+"""
 
 
 def detach_blocks(runs: Iterable[Run]) -> bool:

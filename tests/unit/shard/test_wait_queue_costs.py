@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from respkv.keyspace.db import Db
-from respkv.shard.protocol.blocking import WAITING, Block
+from respkv.shard.protocol.blocking import WAITING, Block, Withdraw
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import Executor
 from tests.support.one_leader import Leader, leading, ops
@@ -96,6 +96,19 @@ def test_a_discarded_run_restores_the_order_of_the_waiters(leader: Leader) -> No
     assert len(leader.run(ops("XADD k * f v", "XADD k * f v")).served) == 2
     assert served_by(leader, *["XADD k * f v"] * 4) == [0, 1, 2]
     assert not leader.machine.wait_queues.of_key
+
+
+@pytest.mark.parametrize(
+    "discarded", [b"XACK k g 1".split(), Withdraw("n2", 0, 0).encode()], ids=["XACK", "withdrawal"]
+)
+def test_a_discarded_run_restores_the_claim_time(leader: Leader, discarded: list[bytes]) -> None:
+    leader(CREATE, "XADD k 1 f v", "XREADGROUP GROUP g dead STREAMS k >")
+    block(leader, "XREADGROUP GROUP g c BLOCK 0 CLAIM 1000 STREAMS k >")
+    queues, later_ms = leader.machine.wait_queues, leader.machine.db.now_ms + 1000
+    leader.run(Ops([discarded]))
+    assert not queues.has_idle_entries(later_ms)
+    leader.machine.discard_execution()
+    assert queues.has_idle_entries(later_ms)
 
 
 def test_xread_with_a_repeated_key_waits_for_its_lowest_id(leader: Leader) -> None:
