@@ -45,6 +45,7 @@ _CLUSTER_VERSIONS = {
     "0bceddb": 4,
     "eabad28": 5,
     "f6e1246": 5,
+    "1678ce0": 5,
 }
 
 
