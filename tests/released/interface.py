@@ -95,13 +95,13 @@ def arities(rows: list[Any]) -> Iterator[tuple[str, int]]:
 
 
 def info(node: NodeProcess) -> dict[str, list[str]]:
-    """Returns the INFO fields of each section, with nested fields named as in `db0.keys`."""
+    """Returns the INFO fields of each section, with nested ones as in `db0.keys`, but no histogram buckets."""
     found = {}
     for part in node.call("INFO", "everything").decode().split("\r\n\r\n"):
         title, *lines = part.strip().split("\r\n")
         fields = []
         for name, value in (line.split(":", 1) for line in lines):
-            fields += [name, *(f"{name}.{inner}" for inner in re.findall(r"(?:^|,)(\w+)=", value))]
+            fields += [name, *(f"{name}.{inner}" for inner in re.findall(r"(?:^|,)([a-zA-Z_]\w*)=", value))]
         found[title.removeprefix("# ")] = [] if title.removeprefix("# ") in ACTIVITY_SECTIONS else fields
     return found
 

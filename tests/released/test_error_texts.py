@@ -8,7 +8,7 @@ from respkv.reply import RespError
 from respkv.shard.protocol.cross_shard import asks_for_coordinator, unavailable_cause
 from respkv.shard.protocol.runs import QUERY_RUNNING
 
-# As 0.7.0 sends them, with `x` for each variable part. Earlier releases send the same texts or lack the error.
+# As 0.8.0 sends them, with `x` for each variable part. Earlier releases send the same texts or lack the error.
 RELEASED = {
     "UNKNOWN_COMMAND": "unknown command x",
     "UNKNOWN_SUBCOMMAND": "unknown subcommand 'x'. Try x HELP.",
