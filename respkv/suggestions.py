@@ -38,7 +38,7 @@ _CONNECTS: Final = re.compile(
     r"(backup forget|change|compare|config|export|health|import|node|shard|shell|status|top|verify)\b"
     r"(?!.* --(help|url))"
 )
-_SUGGESTION: Final = re.compile(r"""`(respkv|pip) ((?:[^`'"]|'[^']*'|"'")+)`""")
+_SUGGESTION: Final = re.compile(r"""`(respkv|pip) ((?:[^`'"]++|'[^']*'|"'")+)`""")
 _DEFAULT_URL: Final = re.compile(r"(redis://)?127\.0\.0\.1:6379")
 _PASSWORD_PARAMETER: Final = re.compile(r"(?<=[?&])(ssl_)?password=[^&]*&?")
 

@@ -13,7 +13,7 @@ from respkv.commands.core.table import Spec
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.reply import RespError
 
-_LIST: Final = re.compile(rb"[+-]?[0-9]{1,20}(,[+-]?[0-9]{1,20})*")
+_NUMBER: Final = re.compile(rb"[+-]?[0-9]{1,20}")
 NAMING_DATABASES: Final = frozenset(("select", "swapdb", "move", "copy"))
 LIKE_BACKUP_BEGIN: Final = tuple(
     f"backup|{name}" for name in ("claim", "cut", "forget", "info", "log", "report", "verify")
@@ -28,7 +28,8 @@ _OTHERS_USING_SELECTED: Final = frozenset(("cluster|countkeysinslot", "cluster|g
 
 def parse_list(text: bytes) -> frozenset[int] | None:
     """Parses the comma-separated numbers of a `db=` rule. Returns None if the syntax is invalid."""
-    return frozenset(map(int, text.split(b","))) if _LIST.fullmatch(text) else None
+    numbers = text.split(b",")
+    return frozenset(map(int, numbers)) if all(map(_NUMBER.fullmatch, numbers)) else None
 
 
 def databases_of(spec: Spec, args: Sequence[bytes], selected: int) -> Iterator[tuple[int, int]]:

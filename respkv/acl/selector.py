@@ -26,7 +26,7 @@ _MARKS: Final = {READ: b"%R~", WRITE: b"%W~", READ | WRITE: b"~"}
 _REQUIRED: Final = {"access": READ, "insert": WRITE, "delete": WRITE, "update": WRITE}
 _SPACE: Final = frozenset(b" \t\n\v\f\r\0")
 _PREFIX_PATTERN: Final = re.compile(rb"([^*?\[\\]+)\*")
-_OPEN_ENDED: Final = re.compile(rb"(?:[^\[\\]|\\.|\[[^\]\\]*[^\]\\-]\])*\*", re.DOTALL)
+_OPEN_ENDED: Final = re.compile(rb"(?:[^*\[\\]++|\*|\\.|\[[^\]\\]*[^\]\\-]\])*\*", re.DOTALL)
 """A pattern that certainly ends with the wildcard `*`. In `[a-]*`, the `]` ends a range and not the class."""
 _ALSO_REQUIRES: Final = dict.fromkeys(LIKE_BACKUP_BEGIN, "backup|begin")
 """Commands that give the same access as another command, and therefore need permission for that one too."""

@@ -20,7 +20,8 @@ from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, me
 from respkv.config.textfile import TRAILING_COMMENT, as_unicode, invisible_character, is_comment, to_utf8
 
 _NOTHING_CHANGED = "WARNING: ACL errors detected, no change to the previously active ACL rules was performed"
-_ENCODED_PERMISSIONS = re.compile(rb" \+permissions:((?:[0-9a-f]{2})+)$", re.MULTILINE)
+# `re` keeps memory for each repetition of a group, until an atomic group around it ends.
+_ENCODED_PERMISSIONS = re.compile(rb" \+permissions:((?>(?:[0-9a-f]{2}){1,1000})+)$", re.MULTILINE)
 
 
 class UsersError(ValueError):

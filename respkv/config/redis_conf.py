@@ -6,13 +6,12 @@ import glob
 import os
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from respkv.config.errors import ConfigError
 from respkv.config.textfile import TRAILING_COMMENT, invisible_character, is_comment, to_utf8
-from respkv.quoting import UnbalancedQuotesError, split_words
+from respkv.quoting import UnbalancedQuotesError, split_words, without_quoted
 
 _TOML_LINE: Final = re.compile(rb"\[|[\w.\"'-]+\s*=")
 _PLAIN_WORD: Final = re.compile(rb"[\w./:%-]+")
@@ -47,13 +46,8 @@ def _settings(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 def _has_trailing_comment(line: bytes) -> bool:
     """Whether an unquoted `#` follows a directive's arguments. Redis takes it for another argument."""
-    for mark in re.finditer(rb"(?<=\s)#", line):
-        with suppress(UnbalancedQuotesError):
-            name, *args = split_words(line[: mark.start()])
-            is_complete = len(args) >= (2 if name.lower() == b"rename-command" else 1)
-            if is_complete and is_comment(line[mark.start() :]):
-                return True
-    return False
+    name, *args = without_quoted(line).split()
+    return any(map(is_comment, args[2 if name.lower() == b"rename-command" else 1 :]))
 
 
 class Reader:

@@ -1,8 +1,14 @@
 """Inline commands are split into words as `sdssplitargs` does."""
 
+import tracemalloc
+
 import pytest
 
-from respkv.quoting import UnbalancedQuotesError, split_words
+from respkv.acl.databases import parse_list
+from respkv.acl.selector import Selector
+from respkv.quoting import UnbalancedQuotesError, escaped, split_words, without_quoted
+from respkv.search.index.language import WORD
+from respkv.suggestions import complete
 
 
 @pytest.mark.parametrize(
@@ -38,3 +44,46 @@ def test_words_and_quotes(line: bytes, words: list[bytes]) -> None:
 def test_unbalanced_quotes_are_refused(line: bytes) -> None:
     with pytest.raises(UnbalancedQuotesError):
         split_words(line)
+
+
+@pytest.mark.parametrize("offset", range(4))
+def test_a_long_value_with_every_byte_is_read_back(offset: int) -> None:
+    value = b"\0" * offset + bytes(range(256)) * 20
+    assert split_words(b'a "%b" b' % escaped(value)) == [b"a", value, b"b"]
+
+
+@pytest.mark.parametrize(
+    ("line", "rest"),
+    [
+        (b"a # b", b"a # b"),
+        (rb"""a " #\" " b'\' #' #""", b'a "" b"" #'),
+        (b"a #it's # b", b'a #it""'),
+        (b'a "b"c # d', b'a ""'),
+    ],
+)
+def test_quoted_parts_are_removed(line: bytes, rest: bytes) -> None:
+    assert without_quoted(line) == rest
+
+
+@pytest.mark.parametrize(
+    ("function", "template", "unit"),
+    [
+        (split_words, b'SET k "%b"', b"x y "),
+        (split_words, b'SET k "%b"', rb"\x00"),
+        (split_words, b"SET k '%b'", rb"a\'\ "),
+        (escaped, b"%b", b"a\xff \n"),
+        (parse_list, b"%b1", b"1,"),
+        (lambda rule: Selector.parse(rule, every_channel=False).allows_prefix(b"k", writes=False), b"~%b", b"ab"),
+        (WORD.match, b"%b", rb"a\."),
+        (lambda text: complete(text.decode()), b"`respkv %b", b"ab"),
+    ],
+)
+def test_a_long_text_takes_little_memory(function, template: bytes, unit: bytes) -> None:
+    """A regular expression that repeats a group for each character takes over 100 bytes for each."""
+    text = template % (unit * (100_000 // len(unit)))
+    tracemalloc.start()
+    try:
+        function(text)
+        assert tracemalloc.get_traced_memory()[1] < 10 * len(text)
+    finally:
+        tracemalloc.stop()

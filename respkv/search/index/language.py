@@ -31,7 +31,8 @@ _CONTROLS: Final = bytes(range(32)) + b"\x7f"
 _SEPARATORS: Final = _CONTROLS + b" !\"#$%&'()*+,-./:;<=>?@[]^`{|}~"
 _TO_SPACES: Final = bytes.maketrans(_SEPARATORS, b" " * len(_SEPARATORS))
 # An atomic group stands in for the possessive repetition of a group, which Python 3.11.2 matches wrongly.
-WORD: Final = re.compile(rb"(?>(?:[^\\%b]++|\\[^%b])+)" % (re.escape(_SEPARATORS), re.escape(_CONTROLS)))
+# The inner one frees the memory that `re` keeps for each repetition.
+WORD: Final = re.compile(rb"(?>(?>(?:[^\\%b]++|\\[^%b]){1,1000})+)" % (re.escape(_SEPARATORS), re.escape(_CONTROLS)))
 _CHUNK_BYTES: Final = 16 << 10
 _STEMMED_BYTES_MAX: Final = 128
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from hashlib import sha256
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from respkv import health
+from respkv import health, quoting
 from respkv.cli.credentials import masked
 from respkv.config import Config, ConfigError, Live, load
+from respkv.config.redis_conf import Reader
 from respkv.config.redis_flags import redis_flags
 from respkv.config.rewrite import rewritten
 
@@ -202,3 +204,12 @@ def test_config_set_accepts_the_same_log_levels_as_the_file(level: str) -> None:
     live.set({"loglevel": level})
     assert live.config.log_level == loaded(f"loglevel {level}").log_level
     assert live.parameters()["loglevel"].value == ("notice" if level == "verbose" else level)
+
+
+def test_a_value_with_many_hash_signs_is_scanned_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    reads = Mock(wraps=quoting._read_quoted)
+    monkeypatch.setattr(quoting, "_read_quoted", reads)
+    reader = Reader()
+    reader.read(Path("redis.conf"), b'requirepass "%b"' % (b" #" * 500))
+    assert reader.directives[0].args == [" #" * 500]
+    assert reads.call_count < 10
