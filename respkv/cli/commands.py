@@ -116,13 +116,24 @@ Options must come before the command. Without a command, it runs each line of
 its input, or shows a prompt with history and Tab completion. SUBSCRIBE and
 MONITOR print messages until Ctrl-C, which also ends a blocked command.
 
-No command is sent twice. If the connection breaks, the rest of the input is not
-sent. The prompt reconnects for the next command, with the same login and
-database, as it does after Ctrl-C. On a terminal, control characters in replies
-are always escaped. The history is in ~/.respkv_history, or RESPKVCLI_HISTFILE.
+In the input, each error is also printed on standard error with its line number,
+and the next line runs. The rest is not sent if the connection breaks, or if a
+command fails on which later lines depend: SELECT, SWAPDB, MULTI, DISCARD, WATCH,
+UNWATCH, AUTH, HELLO, RESET, a misspelling of these, or a transaction with one of
+them. A SELECT after MULTI is first tried on a second connection.
 
-The exit status is 1 if any reply is or contains an error, or the connection
-breaks. Leaving the prompt gives 0.
+The input may be UTF-16, and have byte-order marks, CRLF or CR line ends, and
+comment lines that start with #. A line is rejected if it has unbalanced quotes,
+mixed line ends, "# text" after a command, or CLIENT REPLY OFF or SKIP. Nothing
+of a file is then sent; a pipe stops at that line.
+
+No data command is sent twice. After a broken connection or Ctrl-C, the prompt
+reconnects with its last login and database, but without MULTI and WATCH. If the
+password has changed, type AUTH. On a terminal, control characters in replies are
+always escaped. The history is in ~/.respkv_history, or RESPKVCLI_HISTFILE.
+
+The exit status is 1 if any reply is or contains an error, the connection
+breaks, or the input is not run to its end. Leaving the prompt gives 0.
 """
 
 STATUS = """Shows nodes, shards, leaders, replication lag and the running change.

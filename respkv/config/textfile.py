@@ -7,27 +7,27 @@ import re
 import unicodedata
 from typing import Final
 
-_MARKS: Final = {
-    codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
+_UTF16_MARKS: Final = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 _HASH: Final = re.compile(rb"#[0-9a-fA-F]{16}")
 
 TRAILING_COMMENT: Final = "a comment must be on its own line"
 
 
-def to_utf8(data: bytes) -> bytes:
-    """Converts UTF-16 to UTF-8 and removes a byte-order mark. Other data is returned unchanged.
+def utf16_encoding(data: bytes) -> str | None:
+    """Returns the codec for a text that starts with `data`, if that is UTF-16.
 
-    UTF-16 without a mark is recognized by a zero in the first two bytes, as in any text that starts with ASCII.
+    Without a byte-order mark, it is recognized by a zero in the first two bytes, as in any text that starts with ASCII.
     """
-    mark = next((mark for mark in _MARKS if data.startswith(mark)), b"")
-    encoding = _MARKS.get(mark, "utf-8")
-    if not mark and 0 in data[:2]:
-        encoding = "utf-16-be" if data[0] == 0 else "utf-16-le"
-    data = data[len(mark) :]
-    return data if encoding == "utf-8" else data.decode(encoding, "replace").encode()
+    if 0 in data[:2]:
+        return "utf-16-be" if data[0] == 0 else "utf-16-le"
+    return _UTF16_MARKS.get(data[:2])
+
+
+def to_utf8(data: bytes) -> bytes:
+    """Converts UTF-16 to UTF-8 and removes a byte-order mark. Other data is returned unchanged."""
+    if encoding := utf16_encoding(data):
+        data = data.decode(encoding, "replace").encode()
+    return data.removeprefix(codecs.BOM_UTF8)
 
 
 def as_unicode(data: bytes) -> str:

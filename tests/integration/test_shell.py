@@ -8,24 +8,31 @@ import socket
 import subprocess
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pexpect
 import pytest
 
+from respkv.admin.client import Address, ClientError
 from respkv.cli import main
+from respkv.cli.shell.session import Session
 from tests.support.cluster import START_S, environment, wait_until
 from tests.support.running import respkv
 
 PROGRAM = [sys.executable, "-m", "respkv", "shell"]
 
 
+class Pipe(io.BytesIO):
+    def seekable(self):
+        return False
+
+
 @pytest.fixture
 def shell(port, wire, capsysbinary, monkeypatch):
     """Runs the shell in this process. Returns its exit status, its output and its errors."""
 
-    def run(*words, stdin=b"", to=port):
-        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin)))
+    def run(*words, stdin=b"", to=port, is_file=False):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper((io.BytesIO if is_file else Pipe)(stdin)))
         return main(["shell", "--url", f"localhost:{to}", *words]), *capsysbinary.readouterr()
 
     return run
@@ -65,6 +72,90 @@ def test_the_status_tells_whether_every_line_has_succeeded(shell, wire, lines, s
     assert (shell(stdin=lines)[0], wire("GET k")) == (status, value)
 
 
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "SELECT 16",
+        "SELECT",
+        "SELCT 9",
+        "SELECT9",
+        "'SELECT 9'",
+        "SELECT\u00a09",
+        "SWAPDB 0 16",
+        "MULTI now",
+        "MULTI;",
+        "MULTI\nMULTI",
+        "WATCH",
+        "UNWATCH k",
+        "DISCARD",
+        "AUTH nobody wrong",
+        "HELLO 4",
+        "RESET all",
+        "CLIENT REPLY OFF",
+        "client reply skip",
+        "MULTI\nSELECT 9\nNOSUCH\nEXEC",
+        "WATCH j\nSET j 1\nMULTI\nSELECT 9\nEXEC",
+        "MULTI\nAUTH nobody wrong\nEXEC",
+    ],
+)
+def test_the_input_stops_when_a_prerequisite_fails(shell, wire, lines):
+    wire("SET k 1")
+    status, _, errors = shell(stdin=f"{lines}\nDEL k\nEXEC\n".encode())
+    assert (status, wire("EXISTS k")) == (1, 1)
+    last = errors.decode().splitlines()[-1]
+    assert last.startswith(f"respkv: line {len(lines.splitlines())}")
+    assert last.endswith("not sent")
+
+
+@pytest.mark.parametrize("command", ["MULTI", "SELECT 9", "WATCH k"])
+def test_the_input_stops_when_the_user_may_not_run_a_prerequisite(shell, wire, command):
+    wire.pipeline("SET k 1", "ACL SETUSER me on >pw ~* +del")
+    status, _, errors = shell(stdin=f"AUTH me pw\n{command}\nDEL k\n".encode())
+    assert (status, wire.pipeline("EXISTS k", "ACL DELUSER me")) == (1, [1, 1])
+    assert errors.startswith(b"respkv: line 2: NOPERM")
+
+
+def test_a_transaction_is_applied_only_in_the_database_that_it_selects(shell, wire):
+    wire("SET k 1")
+    status, _, errors = shell(stdin=b"MULTI\nSELECT 16\nDEL k\nEXEC\n")
+    assert (status, errors.startswith(b"respkv: line 2: "), b"out of range" in errors) == (1, True, True)
+    assert shell(stdin=b"MULTI\nSELECT 9\nSET k 2\nEXEC\nINCR k\nMULTI\nSELECT 0\nDISCARD\nINCR k\n")[0] == 0
+    assert wire.pipeline("GET k", "SELECT 9", "GET k") == [b"1", b"OK", b"4"]
+
+
+def test_every_error_names_its_line(shell):
+    lines = b"SET k a\n\n# comment\nINCR k\nMULTI\n\nPING\nINCR k\nEXEC\nMULTI\nGET\nEXEC\nMULTI\nPING\n"
+    assert shell(stdin=lines)[2].decode().splitlines() == [
+        "respkv: line 4: ERR value is not an integer or out of range",
+        "respkv: line 8: ERR value is not an integer or out of range",
+        "respkv: line 11: ERR wrong number of arguments for 'get' command",
+        "respkv: line 12: EXECABORT Transaction discarded because of previous errors.",
+        "respkv: the input ends inside the MULTI of line 13, so that transaction was not applied",
+    ]
+
+
+@pytest.mark.parametrize(("is_file", "value"), [(True, None), (False, b"1")])
+def test_a_file_is_checked_before_it_runs_and_a_pipe_as_it_runs(shell, wire, is_file, value):
+    status, _, errors = shell(stdin=b"INCR k\nSET j 'a\nINCR k\n", is_file=is_file)
+    assert (status, wire("GET k"), b"nothing was sent" in errors) == (1, value, is_file)
+    assert errors.startswith(b"respkv: line 2: unbalanced quotes")
+
+
+def test_a_file_from_windows_runs_in_its_database(shell, wire):
+    wire("SET k 1")
+    assert shell(stdin="SELECT 9\r\nFLUSHDB\r\nINCR k\r\n".encode("utf-8-sig"), is_file=True) == (
+        0,
+        b"OK\nOK\n1\n",
+        b"",
+    )
+    assert wire("GET k") == b"1"
+
+
+def test_an_argument_cannot_turn_the_replies_off(shell):
+    status, _, errors = shell("CLIENT", "REPLY", "OFF")
+    assert (status, b"needs every reply" in errors) == (1, True)
+
+
 @contextmanager
 def server_that_answers(answer):
     """Yields its port and the requests. It closes each connection after one answer."""
@@ -89,6 +180,7 @@ def test_nothing_is_sent_after_the_connection_has_broken(shell, answer):
     with server_that_answers(answer) as (port, requests):
         status, output, errors = shell(stdin=b"INCR k\nINCR j\n", to=port)
     assert (status, output, requests) == (1, b"", [b"*2\r\n$4\r\nINCR\r\n$1\r\nk\r\n"])
+    assert errors.startswith(b"respkv: line 1: ")
     assert b"the command may have been applied" in errors
 
 
@@ -112,6 +204,26 @@ def test_messages_reach_a_pipe_at_once(port, wire):
     assert process.returncode == 130
 
 
+@pytest.mark.parametrize("login", [b"AUTH me %b", b"HELLO 3 AUTH me %b SETNAME mine"])
+@pytest.mark.parametrize("is_changed_first", [False, True])
+def test_a_new_connection_uses_only_the_last_password(port, wire, login, is_changed_first):
+    wire("ACL SETUSER me on >url >old >new ~* +@all")
+    with closing(Session(Address("localhost", port, "url", "me"), 2, is_raw=True)) as session:
+        session.run((login % b"old").split())
+        if is_changed_first:
+            session.close()
+        wire("ACL SETUSER me <url <old")
+        if is_changed_first:
+            for words in ([b"PING"], (login % b"wrong").split()):
+                with pytest.raises(ClientError, match="WRONGPASS"):
+                    session.run(words)
+        assert session.run([b"AUTH", b"me", b"new"]).error is None
+        session.close()
+        fields = set(session.run([b"CLIENT", b"INFO"]).text.split())
+    assert fields >= {b"user=me", b"db=2", *((b"name=mine", b"resp=3") if b"HELLO" in login else ())}
+    assert wire("ACL DELUSER me") == 1
+
+
 class Terminal:
     def __init__(self, port, history, *options):
         variables = environment({}) | {"TERM": "dumb", "RESPKVCLI_HISTFILE": str(history), "INPUTRC": "/dev/null"}
@@ -132,7 +244,7 @@ class Terminal:
 
     def interrupt(self, state=""):
         self.child.sendintr()
-        self.output(state)
+        return self.output(state)
 
     def exit(self):
         self.child.sendeof()
@@ -178,9 +290,10 @@ def test_the_prompt_reconnects_with_its_login_and_database(port, wire, tmp_path)
     terminal("SELECT 2", "(TX)")
     terminal("EXEC", "[2]")
 
+    terminal("WATCH stock", "[2]")
     terminal.child.sendline("BLPOP jobs 0")
     wait_until(lambda: b"blocked_clients:1" in wire("INFO clients"))
-    terminal.interrupt("[2]")
+    assert "without any MULTI or WATCH" in terminal.interrupt("[2]")
     wait_until(lambda: b"blocked_clients:0" in wire("INFO clients"))
     assert terminal("RPUSH jobs a", "[2]") == "(integer) 1"
     assert wire.pipeline("SELECT 2", "LLEN jobs") == [b"OK", 1]
@@ -195,5 +308,12 @@ def test_the_prompt_reconnects_with_its_login_and_database(port, wire, tmp_path)
     wire("CLIENT KILL USER me")
     assert "without any MULTI or WATCH" in terminal("INCR a\rINCR b", "[2]")
     assert terminal("ACL WHOAMI", "[2]") == '"me"'
+    for line in ("SELECT 16", "SELECT '3"):
+        assert "the lines after that one were not sent" in terminal(f"{line}\rINCR b", "[2]")
+
+    wire.pipeline("ACL SETUSER me resetpass >changed", "CLIENT KILL USER me")
+    terminal("PING", "[2]")
+    assert "use AUTH" in terminal("INCR a", "[2]")
+    assert terminal("AUTH me changed", "[2]") == "OK"
     assert wire.pipeline("EXISTS a b", "ACL DELUSER me") == [0, 1]
     terminal.exit()

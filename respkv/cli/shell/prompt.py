@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import sys
 import termios
 from collections.abc import Sequence
@@ -12,12 +13,12 @@ from typing import Final
 
 import respkv.server.commands  # noqa: F401 - registers the commands
 from respkv.admin.client import ClientError
-from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error
+from respkv.cli.shell import prerequisites
+from respkv.cli.shell.lines import InputError, is_quit, parse_line
 from respkv.cli.shell.session import Session
 from respkv.commands.core.syntax import for_manual
 from respkv.commands.core.table import all_specs, find
-from respkv.quoting import UnbalancedQuotesError, split_words
 from respkv.server.events.monitor import redacted
 
 HISTORY_VARIABLE: Final = "RESPKVCLI_HISTFILE"
@@ -77,13 +78,24 @@ def _describe(words: Sequence[bytes]) -> str:
 
 def _run(session: Session, editor: _LineEditor, line: str, words: Sequence[bytes]) -> None:
     is_valid = False  # a mistyped command may have a password anywhere
+    queued = session.queued
     try:
-        is_valid = session.run(words)
+        reply = session.run(words)
+        is_valid = reply.error is None
     except KeyboardInterrupt:  # it has blocked, or printed messages
         is_valid = find(words[0]) is not None
         raise
     finally:
         editor.remember(line, words, saves=is_valid)
+    if prerequisites.has_failed(words, reply, queued):
+        _discard_pasted_lines()
+
+
+def _discard_pasted_lines() -> None:
+    """Keeps the rest of a pasted text from running without the line that has failed, such as its MULTI or SELECT."""
+    if select.select([sys.stdin], [], [], 0)[0]:
+        print_error("the lines after that one were not sent")
+    termios.tcflush(sys.stdin, termios.TCIFLUSH)
 
 
 def interact(session: Session) -> None:
@@ -92,23 +104,34 @@ def interact(session: Session) -> None:
     print(_HELP)
     while True:
         database = f"[{session.database}]" if session.database else ""
+        was_connected = session.is_connected
         try:
             line = input(f"{session.address}{database}{'' if session.queued is None else '(TX)'}> ")
-            if not (words := split_words(os.fsencode(line))):
+            if not (words := parse_line(os.fsencode(line))):
                 continue
-            if (name := words[0].lower()) in (b"quit", b"exit"):
+            if is_quit(words):
                 return
-            if name == b"help":
+            if words[0].lower() == b"help":
                 print(_describe(words[1:]))
                 continue
             _run(session, editor, line, words)
-        except UnbalancedQuotesError:
-            print_error("unbalanced quotes")
+        except InputError as error:
+            print_error(error)
+            _discard_pasted_lines()
         except ClientError as error:
-            termios.tcflush(sys.stdin, termios.TCIFLUSH)  # the rest of a pasted transaction must not run without MULTI
-            print_error(f"{with_login_hint(str(error))}. The next command reconnects, without any MULTI or WATCH.")
+            print_error(_explain(error))
+            _discard_pasted_lines()
         except KeyboardInterrupt:
             print()
         except EOFError:
             print()
             return
+        if was_connected and not session.is_connected:
+            print_error("the connection is closed; the next command reconnects, without any MULTI or WATCH")
+
+
+def _explain(error: ClientError) -> str:
+    """An error with a code is the server's refusal to restore the login or the database of the last connection."""
+    if not error.code:
+        return str(error)
+    return f"cannot reconnect: {str(error).rstrip('.')}; use AUTH, SELECT or RESET to change the login or database"

@@ -24,8 +24,11 @@ class Reply(NamedTuple):
     items: Sequence[Reply] = ()
 
     @property
-    def has_error(self) -> bool:
-        return self.kind == ERROR or any(item.has_error for item in self.items)
+    def error(self) -> bytes | None:
+        """The text of the first error that the reply is or contains."""
+        if self.kind == ERROR:
+            return self.text
+        return next((text for item in self.items if (text := item.error) is not None), None)
 
 
 def read_reply(stream: BufferedIOBase) -> Reply:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import socket
 import sys
 from collections.abc import Sequence
-from typing import Final
+from dataclasses import replace
+from typing import Final, NamedTuple
 
 import hiredis
 
-from respkv.admin.client import Address, Client, ClientError
+from respkv.admin.client import Address, Client, ClientError, encoded, error_code
 from respkv.cli.shell import replies
 from respkv.cli.shell.replies import ARRAY, ERROR, PUSH, STATUS, Reply
 
@@ -24,14 +25,55 @@ _REPORTS: Final = (
 """The commands whose reply is a text, which is never quoted."""
 
 
-class _Connection(Client):
-    """Waits for a reply for as long as the server is reachable, because a command may block."""
+class _State(NamedTuple):
+    """What a new connection takes over from the last one, as the arguments of the commands that restore it."""
 
-    def __init__(self, address: Address) -> None:
-        super().__init__(address, _LOGIN_S)
-        self._socket.settimeout(None)
+    auth: Sequence[bytes] = ()
+    protocol: Sequence[bytes] = ()
+    set_name: Sequence[bytes] = ()
+    select: Sequence[bytes] = ()
+
+    def commands(self) -> list[list[bytes]]:
+        arguments = {b"AUTH": self.auth, b"HELLO": [*self.protocol, *self.set_name], b"SELECT": self.select}
+        return [[name, *args] for name, args in arguments.items() if args]
+
+    def after(self, words: Sequence[bytes]) -> _State:
+        """Returns the state that the command gives if it succeeds."""
+        name, args = words[0].lower(), words[1:]
+        if name == b"reset" and not args:
+            return _State()
+        if name == b"auth" and args:
+            return self._replace(auth=args)
+        if name == b"select" and args:
+            return self._replace(select=() if args[0] == b"0" and len(args) == 1 else args)
+        if name != b"hello" or not args:
+            return self
+        state, options = self._replace(protocol=args[:1]), args[1:]
+        while options:
+            if options[0].lower() == b"auth":
+                state, options = state._replace(auth=options[1:3]), options[3:]
+            else:
+                state, options = state._replace(set_name=options[:2]), options[2:]
+        return state
+
+
+class _Connection(Client):
+    """Starts in `state`. It then waits for replies while the server is reachable, because a command may block."""
+
+    def __init__(self, address: Address, state: _State) -> None:
+        super().__init__(replace(address, password=""), _LOGIN_S)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._stream = self._socket.makefile("rb")
+        try:
+            for words in state.commands():
+                self.send_command(words)
+                if (reply := self.read_reply()).kind == ERROR:
+                    text = reply.text.decode(errors="replace")
+                    raise ClientError(text, error_code(text))
+        except BaseException:
+            self.close()
+            raise
+        self._socket.settimeout(None)
 
     def send_command(self, words: Sequence[bytes]) -> None:
         self.send(hiredis.pack_command(tuple(words)))  # type: ignore[arg-type]  # it takes any length
@@ -49,13 +91,12 @@ class _Connection(Client):
         return reply
 
     def close(self) -> None:
-        if stream := getattr(self, "_stream", None):  # a failed login closes the connection earlier
-            stream.close()
+        self._stream.close()
         super().close()
 
 
 class Session:
-    """Sends commands and prints their replies. It connects when it has to, and never sends a command twice.
+    """Sends commands and prints their replies. It connects when it has to, and never repeats a data command.
 
     A new connection gets the login, protocol and database of the last one, but not its transaction.
 
@@ -65,28 +106,27 @@ class Session:
 
     def __init__(self, address: Address, database: int, *, is_raw: bool) -> None:
         self.address = address
-        self.database = database
         self.queued: list[Sequence[bytes]] | None = None
         self._is_raw = is_raw
-        self._logins: list[Sequence[bytes]] = []  # the AUTH and HELLO commands that have succeeded
+        self._state = _State().after([b"SELECT", b"%d" % database])
+        if address.password:
+            self._state = self._state._replace(auth=encoded((*filter(None, [address.user]), address.password)))
+        self._selectable: set[tuple[bytes, ...]] = set()
         self._connection: _Connection | None = None
 
     @property
     def is_connected(self) -> bool:
         return self._connection is not None
 
-    def connect(self) -> _Connection:
-        """Raises ClientError."""
+    @property
+    def database(self) -> int:
+        return int(self._state.select[0]) if self._state.select else 0
+
+    def connect(self, next_command: Sequence[bytes] = ()) -> _Connection:
+        """Raises ClientError. If `next_command` replaces a password or database, the old one need not work any more."""
         if self._connection is None:
-            self._connection = connection = _Connection(self.address)
-            try:
-                for words in [*self._logins, *[[b"SELECT", b"%d" % self.database]] * bool(self.database)]:
-                    connection.send_command(words)
-                    if (reply := connection.read_reply()).kind == ERROR:
-                        raise ClientError(reply.text.decode(errors="replace"))
-            except BaseException:
-                self.close()
-                raise
+            state = self._state.after(next_command) if next_command else self._state
+            self._connection, self._state = _Connection(self.address, state), state
         return self._connection
 
     def close(self) -> None:
@@ -95,15 +135,17 @@ class Session:
             self._connection.close()
         self._connection = self.queued = None
 
-    def run(self, words: Sequence[bytes]) -> bool:
-        """Returns whether the command has succeeded. Raises ClientError if the connection fails."""
-        connection, name = self.connect(), words[0].lower()
+    def run(self, words: Sequence[bytes]) -> Reply:
+        """Returns the command's reply. Raises ClientError, after which the connection is closed."""
+        connection, name = self.connect(words), words[0].lower()
         is_sent = is_answered = False
         try:
             if name == b"shutdown" and self.queued is None:  # a wrong port also closes the connection without a reply
                 connection.send_command([b"PING"])
                 while connection.read_reply().kind == PUSH:
                     pass
+            if name == b"select" and self.queued is not None:
+                self._check_selectable(words)
             is_sent = True
             connection.send_command(words)
             while (reply := self._print_next(connection, words)).kind == PUSH and not _confirms(reply, name):
@@ -119,13 +161,22 @@ class Session:
             if not is_sent or is_answered:
                 raise
             if name == b"shutdown":
-                return True
+                return Reply(STATUS)
             raise ClientError(f"{error}; the command may have been applied") from None
         except BaseException:
             self.close()
             raise
         self._note(words, reply)
-        return not reply.has_error
+        return reply
+
+    def _check_selectable(self, words: Sequence[bytes]) -> None:
+        """Tries a SELECT on another connection. If it failed during EXEC, the rest would run in the wrong database."""
+        if (key := tuple(words[1:])) not in self._selectable:
+            try:
+                _Connection(self.address, self._state.after(words)).close()
+            except ClientError as error:
+                raise ClientError(f"the transaction was discarded, because its SELECT fails: {error}") from None
+            self._selectable.add(key)
 
     def _print_next(self, connection: _Connection, words: Sequence[bytes]) -> Reply:
         reply = connection.read_reply()
@@ -152,12 +203,10 @@ class Session:
             return
         elif name in (b"multi", b"discard"):
             self.queued = [] if name == b"multi" else None
-        elif name == b"select":
-            self.database = int(words[1])
-        elif name in (b"auth", b"hello"):
-            self._logins.append(words)
-        elif name == b"reset":
-            self.database, self.queued, self._logins = 0, None, []
+        else:
+            self._state = self._state.after(words)
+            if name == b"reset":
+                self.queued = None
 
 
 def _confirms(push: Reply, name: bytes) -> bool:

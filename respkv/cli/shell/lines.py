@@ -1,0 +1,137 @@
+"""Turns the shell's input into commands. It reads files as editors save them, and rejects lines that are ambiguous."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from io import BufferedIOBase
+from itertools import chain
+from typing import Final
+
+from respkv.config.textfile import TRAILING_COMMENT, invisible_character, utf16_encoding
+from respkv.quoting import UnbalancedQuotesError, split_words, without_quoted
+
+CHUNK_BYTES: Final = 1 << 16
+_BOM: Final = codecs.BOM_UTF8
+_START: Final = re.compile(rb"(?:\s*%b){0,8}\s*" % _BOM)  # concatenated files have a byte-order mark each
+_NAME: Final = re.compile(rb"\S{0,100}")
+_ASCII: Final = re.compile(rb"[!-~]*")
+_RESP_HEADER: Final = re.compile(rb"\*\d+")
+_JOINED_LINES: Final = (
+    (re.compile(rb"\r\S"), "the input mixes CR with other line ends; use one kind, or quote the value"),
+    (re.compile(rb"%b(?<=\S%b)" % (_BOM, _BOM)), "a byte-order mark is inside a word; end the line before it"),
+)
+_TRAILING_COMMENT: Final = re.compile(rb"#(?<=\s#)(?<!\s[Gg][Ee][Tt]\s#)\s+\S")  # SORT has the pattern `GET #`
+
+
+class InputError(ValueError):
+    """A command cannot be sent as it is written."""
+
+
+def read_commands(stream: BufferedIOBase) -> Iterator[tuple[int, list[bytes]]]:
+    """Yields each command with its line number as it arrives, until `quit`. An InputError names its line."""
+    number = 1
+    try:
+        for line in _lines(_chunks(stream)):
+            if words := parse_line(line):
+                if is_quit(words):
+                    return
+                yield number, words
+            number += 1
+    except InputError as error:
+        raise InputError(f"line {number}: {error}") from None
+
+
+def parse_line(line: bytes) -> list[bytes]:
+    """Returns the words of a command, or none for a blank line or a comment. Raises InputError."""
+    line = _content(line)
+    name, is_comment = _prefix(_NAME, line), line.startswith(b"#")
+    if not is_comment and not _ASCII.fullmatch(name):
+        raise InputError(invisible_character(name) or "the command's name is not ASCII text; check the encoding")
+    for pattern, problem in _JOINED_LINES:
+        if pattern.search(line) and (is_comment or pattern.search(without_quoted(line))):
+            raise InputError(problem)
+    if is_comment:
+        return []
+    if _RESP_HEADER.fullmatch(name):  # each value would run as a command
+        raise InputError("the input is in the Redis protocol; write one command per line")
+    if _TRAILING_COMMENT.search(line) and _TRAILING_COMMENT.search(without_quoted(line)):
+        raise InputError(f"{TRAILING_COMMENT}; if # is an argument, quote it")
+    try:
+        words = split_words(line)
+    except UnbalancedQuotesError:
+        raise InputError("unbalanced quotes") from None
+    check_supported(words)
+    return words
+
+
+def check_supported(words: Sequence[bytes]) -> None:
+    """Raises InputError for a command after which the shell would wait forever."""
+    if (
+        len(words) == 3
+        and words[0].lower() == b"client"
+        and b" ".join(words[1:]).lower() in (b"reply off", b"reply skip")
+    ):
+        raise InputError("the shell needs every reply, so it does not send CLIENT REPLY OFF or SKIP")
+
+
+def is_quit(words: Sequence[bytes]) -> bool:
+    return words[0].lower() in (b"quit", b"exit")
+
+
+def _content(line: bytes) -> bytes:
+    return line[len(_prefix(_START, line)) :].rstrip(b"\r")
+
+
+def _prefix(pattern: re.Pattern[bytes], line: bytes) -> bytes:
+    return found[0] if (found := pattern.match(line)) else b""
+
+
+def _chunks(stream: BufferedIOBase) -> Iterator[bytes]:
+    """Yields the input as it arrives. UTF-16 is converted to UTF-8, and anything else may have binary values."""
+    start = stream.read(2)
+    chunks = chain([start], iter(partial(stream.read1, CHUNK_BYTES), b""))
+    if encoding := utf16_encoding(start):
+        try:
+            yield from map(str.encode, codecs.iterdecode(chunks, encoding))
+        except UnicodeDecodeError as error:
+            yield error.object[: error.start].decode(encoding).encode()  # so that the error names the right line
+            raise InputError("the input starts as UTF-16, but is not valid here; save it as UTF-8") from None
+    else:
+        yield from chunks
+
+
+def _lines(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Splits at LF. Binary values can contain CR, so that ends lines only if the first `CHUNK_BYTES` have no LF."""
+    start = bytearray()
+    for chunk in chunks:
+        start += chunk
+        if b"\n" in chunk or len(start) >= CHUNK_BYTES:
+            break
+    first = bytes(start)
+    chunks = chain([first], chunks)
+    if _has_cr_line_ends(first[:CHUNK_BYTES]):
+        for line in _split(chunks, b"\r"):
+            yield from line.removeprefix(b"\n").split(b"\n")
+    else:
+        yield from _split(chunks, b"\n")
+
+
+def _has_cr_line_ends(start: bytes) -> bool:
+    if b"\n" in start or b"\r" not in start:
+        return False
+    return _content(start).startswith(b"#") or b"\r" in without_quoted(start)
+
+
+def _split(chunks: Iterable[bytes], end: bytes) -> Iterator[bytes]:
+    pending = bytearray()
+    for chunk in chunks:
+        *ended, rest = chunk.split(end)
+        if ended:
+            ended[0] = b"".join((pending, ended[0]))
+            pending.clear()
+            yield from ended
+        pending += rest
+    yield bytes(pending)

@@ -1,0 +1,34 @@
+"""Decides whether a reply means that a prerequisite has not taken effect."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from difflib import get_close_matches
+from typing import Final
+
+from respkv.cli.shell.replies import ARRAY, ERROR, Reply
+from respkv.errors import KnownError
+
+_NAMES: Final = ("select", "swapdb", "multi", "discard", "watch", "unwatch", "auth", "hello", "reset")
+_SIMILARITY_MIN: Final = 0.75  # one wrong letter in AUTH
+
+
+def has_failed(words: Sequence[bytes], reply: Reply, queued: Sequence[Sequence[bytes]] | None) -> bool:
+    """`queued` has the commands of the transaction that was open when `words` was sent.
+
+    An unknown command counts as the prerequisite that it resembles, as in `SELCT 9` and `MULTI;`.
+    """
+    name = _name(words)
+    if name == "exec" and queued is not None:
+        if reply.kind != ARRAY:  # the transaction was aborted, or its outcome is unknown
+            return any(_name(each) in _NAMES for each in queued)
+        return any(has_failed(*each, None) for each in zip(queued, reply.items, strict=False))
+    if reply.kind != ERROR:
+        return False
+    if KnownError.of(reply.text.decode(errors="replace")) is KnownError.UNKNOWN_COMMAND:
+        return bool(get_close_matches(name.partition(" ")[0], _NAMES, cutoff=_SIMILARITY_MIN))
+    return name in _NAMES
+
+
+def _name(words: Sequence[bytes]) -> str:
+    return words[0][:100].lower().decode(errors="replace")
