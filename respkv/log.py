@@ -2,13 +2,18 @@
 
 Every event goes through the standard library's root logger, so that library logs have the same format and `set_level`
 can change the level at run time. Colors are used only on a terminal. The hot path does not log.
+
+`RateLimiter` limits every event, so code that logs what a client has caused needs no limit of its own.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
+import time
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from io import TextIOWrapper
 from logging.handlers import WatchedFileHandler
 from pathlib import Path
@@ -20,6 +25,54 @@ from respkv.printable import printable
 from respkv.suggestions import complete
 
 FILE_MODE: Final = 0o664  # before the umask; never world-writable
+EVENTS_PER_S: Final = 1.0
+BURST: Final = 100
+"""The number of events of one kind that are logged before `EVENTS_PER_S` applies."""
+KINDS_MAX: Final = 2000
+_BURSTS: Final = {
+    **dict.fromkeys(("cross_protocol_scripting", "slow_command"), 1),
+    # Each names other data that an operator must restore, and one fault can cause thousands.
+    **dict.fromkeys(("undelivered_element", "key_unavailable", "standby_key_kept"), 10_000),
+}
+_KIND_FIELDS: Final = ("shard", "user", "database")  # so that one user's flushes do not hide another's
+
+
+@dataclass(slots=True)
+class _Bucket:
+    tokens: float
+    filled_at: float
+    suppressed: int = 0
+
+
+class RateLimiter(logging.Filter):
+    """Limits each kind of event with a token bucket, and counts the suppressed ones in the next one's `untold_before`.
+
+    An event's *kind* is its name, its level and its `_KIND_FIELDS`. For a library's record, the logger's name is used.
+    Threads share the buckets without a lock, since a race only miscounts an event.
+    """
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        super().__init__()
+        self._now = now
+        self._buckets: dict[tuple[object, ...], _Bucket] = {}
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        event: dict[str, Any] = record.msg if isinstance(record.msg, dict) else {}
+        name, now = event.get("event", record.name), self._now()
+        kind = (name, record.levelno, *(str(event.get(field)) for field in _KIND_FIELDS))
+        if kind not in self._buckets and len(self._buckets) >= KINDS_MAX:  # clients can create users
+            kind = kind[:2]
+        burst = _BURSTS.get(name, BURST)
+        bucket = self._buckets.setdefault(kind, _Bucket(burst, now))
+        bucket.tokens, bucket.filled_at = min(burst, bucket.tokens + (now - bucket.filled_at) * EVENTS_PER_S), now
+        bucket.suppressed += event.get("untold_before", 0)  # by a stricter limit of the caller
+        if bucket.tokens < 1:
+            bucket.suppressed += 1
+            return False
+        if bucket.suppressed or burst == 1:
+            (event or vars(record))["untold_before"] = bucket.suppressed
+        bucket.tokens, bucket.suppressed = bucket.tokens - 1, 0
+        return True
 
 
 class _File(WatchedFileHandler):
@@ -60,10 +113,15 @@ def setup(level: str = "info", format: str = "console", file: Path | None = None
     colours = file is None and sys.stderr.isatty()
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
-            foreign_pre_chain=[*shared, structlog.stdlib.add_logger_name],
+            foreign_pre_chain=[
+                *shared,
+                structlog.stdlib.add_logger_name,
+                structlog.stdlib.ExtraAdder(["untold_before"]),
+            ],
             processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *_renderers(format, colours)],
         )
     )
+    handler.addFilter(RateLimiter())
     root = logging.getLogger()
     for old in root.handlers[:]:
         root.removeHandler(old)

@@ -10,7 +10,7 @@ forwarded to a leader on another node, this node times only its own work. A tran
 of a write that is fanned out, such as FLUSHALL in the cluster view, are timed separately.
 
 A slow log entry of `LOG_THRESHOLD_S` or more is also logged as `slow_command`. The event has only the command's name,
-since arguments may be secret. It is logged at most once per `LOG_INTERVAL_S`, with the number of suppressed events.
+since arguments may be secret.
 """
 
 from __future__ import annotations
@@ -41,7 +41,6 @@ TIMED_ALONE_S: Final = 0.00005
 """A batched read or a script's call that takes this long is not averaged with others. Most take a fifth of it."""
 SHARE_S: Final = 0.025
 LOG_THRESHOLD_S: Final = 0.1
-LOG_INTERVAL_S: Final = 1.0
 _NEVER: Final = float("inf")
 _SCRIPT_ADDRESS: Final = "?:0"  # the client address of a script's commands, as in Redis
 TRANSACTION: Final = (b"EXEC", b"... (a transaction as a whole)")
@@ -65,8 +64,6 @@ class Timekeeper:
         self.is_remote = False  # whether no leader on this node will time that command
         self._slowlog_s = _NEVER
         self._latency_s = _NEVER
-        self._logged_at = -_NEVER
-        self._suppressed = 0
 
     def configure(self, config: Config) -> None:
         slower_than_us = config.slowlog_slower_than_us
@@ -175,13 +172,4 @@ class Timekeeper:
             args = [*(client_key(word)[1] for word in args[:ARGUMENTS_MAX]), *args[ARGUMENTS_MAX:]]
             self.slowlog.add(args, seconds, address, session.name if session is not None else b"")
             if seconds >= LOG_THRESHOLD_S:
-                self._log_slow_command(args, seconds, address)
-
-    def _log_slow_command(self, args: Sequence[bytes], seconds: float, address: str) -> None:
-        now = self.clock.now()
-        if now - self._logged_at < LOG_INTERVAL_S:
-            self._suppressed += 1
-            return
-        command, ms = command_name(args), round(seconds * 1000)
-        log.warning("slow_command", command=command, took_ms=ms, address=address, untold_before=self._suppressed)
-        self._logged_at, self._suppressed = now, 0
+                log.warning("slow_command", command=command_name(args), took_ms=round(seconds * 1000), address=address)

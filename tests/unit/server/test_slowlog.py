@@ -13,7 +13,7 @@ from respkv.config import Config
 from respkv.server.events.monitor import redacted
 from respkv.server.metrics.slowlog import Slowlog, trimmed
 from respkv.server.metrics.stats import Stats
-from respkv.server.metrics.timekeeper import LOG_INTERVAL_S, Timekeeper
+from respkv.server.metrics.timekeeper import Timekeeper
 from tests.support.clock import ManualTime, stopped_clock
 
 
@@ -75,19 +75,18 @@ def test_secrets_are_redacted(line: str, shown: str) -> None:
     assert b" ".join(redacted(line.encode().split())).decode() == shown
 
 
-def test_very_slow_commands_are_logged_by_name_at_most_once_a_second() -> None:
+def test_very_slow_commands_are_logged_by_name() -> None:
     time = ManualTime()
     timekeeper = Timekeeper(Stats(time.clock), time.clock)
     timekeeper.configure(Config())
     client: Any = SimpleNamespace(session=SimpleNamespace(address="1.2.3.4:5", name=b"me"))
     with capture_logs() as events:
-        for seconds in (0.05, 0.25, 0.5, 0.75):
+        for seconds in (0.05, 0.25):
             timekeeper.took(client, COMMANDS[b"GET"], [b"GET", b"secret"], seconds)
-        time.advance(LOG_INTERVAL_S)
         timekeeper.applied_slowly("n2", [b"SET", b"secret", b"secret"], 2.0)
     slow = {"event": "slow_command", "log_level": "warning"}
     assert events == [  # the arguments must not appear
-        slow | {"command": "get", "took_ms": 250, "address": "1.2.3.4:5", "untold_before": 0},
-        slow | {"command": "set", "took_ms": 2000, "address": "node n2", "untold_before": 2},
+        slow | {"command": "get", "took_ms": 250, "address": "1.2.3.4:5"},
+        slow | {"command": "set", "took_ms": 2000, "address": "node n2"},
     ]
-    assert len(timekeeper.slowlog) == 5
+    assert len(timekeeper.slowlog) == 3
