@@ -30,6 +30,7 @@ PREPARED_WARNING_MS: Final = 5000  # longer than an election in shard 0
 BACKUP_WARNING_S: Final = 60  # as in conf/alerts.yml
 CERTIFICATE_WARNING_S: Final = 14 * 86400  # as in conf/alerts.yml
 CERTIFICATE_WARNING_SHARE: Final = 1 / 6  # of the lifetime; automatic renewal usually happens when a third is left
+SLEW: Final = 0.01  # as in respkv.shard.state.clock, whose import would slow down the tools
 _RECHECK_PAUSES_S: Final = (0.05, 0.15, 0.6, 1.2)  # two seconds in all, as the manual says
 _REMEDIES: Final = {
     "disk": "free or add disk space",
@@ -86,6 +87,7 @@ class ShardSummary(msgspec.Struct, frozen=True, kw_only=True):
         max_lag: the largest number of committed Raft log entries that any voter has not applied.
         catching_up: the nodes that responded and should count toward its majority, but could not do so now.
         prepared_ms: for how long the leader has awaited the outcome of a cross-shard transaction; 0 if it awaits none.
+        time_ahead_ms: how far shard time is ahead of the time of day, on the leader or else another replica.
     """
 
     shard: int
@@ -101,6 +103,7 @@ class ShardSummary(msgspec.Struct, frozen=True, kw_only=True):
     max_lag: int | None
     catching_up: tuple[str, ...]
     prepared_ms: int | None
+    time_ahead_ms: int | None
     replicas: tuple[ReplicaSummary, ...]
 
 
@@ -232,7 +235,7 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
     lagging = _catch_up_warnings(shards)
     warnings = wrong_data + outages + shortages + lagging + _search_warnings(nodes) + links
     warnings += _backup_warnings(backup) + _certificate_warnings(nodes) + _tls_reload_warnings(nodes)
-    warnings += settings + idle + zones
+    warnings += settings + idle + zones + _time_warnings(shards)
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
         healthy=serves and not wrong_data and not isolated and not lagging,
@@ -356,6 +359,7 @@ def _shard(
     ]
     at_leader = next((node.shards.get(number, {}) for node in nodes if node.node == leader), {})
     prepared_ms, commands = at_leader.get("prepared_ms"), at_leader.get("commands")
+    ahead_ms = {node.node: node.shards.get(number, {}).get("time_ahead_ms") for node in nodes}
     return ShardSummary(
         shard=number,
         leader=leader,
@@ -370,6 +374,7 @@ def _shard(
         max_lag=max(lags, default=0) if replicas else None,
         catching_up=tuple(sorted(catching_up)),
         prepared_ms=None if prepared_ms is None else int(prepared_ms),
+        time_ahead_ms=next((int(ms) for each in by_recency if (ms := ahead_ms[each.node])), None),
         replicas=replicas,
     )
 
@@ -456,6 +461,19 @@ def _prepared_warnings(shards: Sequence[ShardSummary]) -> list[str]:
         for shard in shards
         if shard.prepared_ms is not None and shard.prepared_ms >= PREPARED_WARNING_MS
     ]
+
+
+def _time_warnings(shards: Sequence[ShardSummary]) -> list[str]:
+    ahead_s = {shard.shard: shard.time_ahead_ms // 1000 for shard in shards if shard.time_ahead_ms}
+    if not ahead_s:
+        return []
+    most_s = max(ahead_s.values())
+    warning = (
+        f"the time of {_shards(list(ahead_s))} is {'up to ' if len(ahead_s) > 1 else ''}{_duration(most_s)} ahead,"
+        " because a clock was set back: keys that got an absolute expiry before then expire early by that much, and"
+        f" new TTLs run {SLEW:.0%} longer for about {_duration(round(most_s / SLEW))}; no action is needed"
+    )
+    return [warning]
 
 
 def _rejection_warnings(nodes: Sequence[NodeStatus], leaders: dict[int, str | None]) -> list[str]:

@@ -34,6 +34,10 @@ def test_the_process_metrics_agree_with_info(client: redis.Redis, port: int) -> 
     assert served["respkv_memory_limit_bytes"] == after["total_system_memory"]
 
 
+def test_a_scrape_gets_the_shard_time_gauge_from_the_event_loop(client: redis.Redis, port: int) -> None:
+    wait_until(lambda: scrape(port).get('respkv_shard_time_ahead_seconds{shard="0"}') == 0, "the gauge is served")
+
+
 def test_writes_are_rejected_exactly_when_the_reported_usage_exceeds_maxmemory(client: redis.Redis, port: int) -> None:
     def served() -> list[int]:
         found = scrape(port)

@@ -167,6 +167,30 @@ def test_a_leader_that_awaits_an_outcome_for_long_is_reported(members: Any, role
     assert re.match(f"shard 1 accepts no writes, because it has waited 12 s .*: {remedy}", warning)
 
 
+@pytest.mark.parametrize(
+    ("ahead_ms", "expected", "warning"),
+    [
+        (["0", "5000"], 0, None),
+        ([None, None], None, None),
+        (["28800000", "0"], 28_800_000, "the time of shard 0 is 8 h ahead, .* 1% longer for about 33 days; no action"),
+        ([None, "3000"], 3000, "the time of shard 0 is 3 s ahead, .* for about 5 min; no action"),
+    ],
+    ids=["on time", "earlier release", "ahead", "leader of an earlier release"],
+)
+def test_a_shard_whose_time_is_ahead_is_shown_but_healthy(
+    ahead_ms: list[str | None], expected: int | None, warning: str | None, shown: Any
+) -> None:
+    view = status(THREE[:2], [shard(0, "n1 n2")])
+    nodes = [responding("n1", view, "leader"), responding("n2", view, "follower")]
+    for node, value in zip(nodes, ahead_ms, strict=True):
+        node.shards[0] |= {} if value is None else {"time_ahead_ms": value}
+    document = json.loads(shown("status --json", nodes[::-1]))
+    assert (document["healthy"], document["shards"][0]["time_ahead_ms"]) == (True, expected)
+    for command in ("status", "top --once --every 0"):
+        text = shown(command, nodes)
+        assert re.search(f"warning: {warning}", text) if warning else "ahead" not in text
+
+
 def backup_fields(age_s: int, report_age_s: int = 0, problem: str = "", *, has_point: bool = True) -> dict[str, str]:
     return {
         "backup_restorable_age_seconds": str(age_s),

@@ -17,6 +17,7 @@ from respkv.server.auth.access import Access
 from respkv.server.metrics.gauges import node_metrics
 from respkv.server.metrics.probes import while_loading, with_probes
 from respkv.server.metrics.prometheus import serve
+from respkv.server.metrics.shard_time import register_shard_time_gauge
 from respkv.server.metrics.sources import MetricSources
 
 if TYPE_CHECKING:
@@ -70,13 +71,15 @@ class Endpoint:
 
         `fsync_seconds` has the durations of the Raft log's syncs. `connections_max` returns the current limit.
         """
-        config = sources.config.config
+        config, loop = sources.config.config, asyncio.get_running_loop()
+        metrics = node_metrics(sources, fsync_seconds)
+        register_shard_time_gauge(metrics, sources.replicas, loop)
         dashboard = with_dashboard(
-            node_metrics(sources, fsync_seconds).application(),
+            metrics.application(),
             Address.local(config.bind_addresses[0], config.port),
             remote_refusal=lambda: remote_refusal(sources.access, sources.config.config),
             has_password=lambda: not sources.access.without_password,
             addresses=lambda: _own_addresses(sources.config.config),
         )
-        self._app = with_probes(dashboard, asyncio.get_running_loop(), sources.readiness)
+        self._app = with_probes(dashboard, loop, sources.readiness)
         self._connections_max = connections_max

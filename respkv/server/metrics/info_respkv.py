@@ -22,6 +22,7 @@
 | `lost_keys`                   | those of them that are unreadable on every voter                                   |
 | `prepared`, `prepared_ms`     | 1 if it awaits the outcome of a cross-shard transaction, and for how long it has   |
 | `rejects`                     | the resources for lack of which this node rejects writes to the shard              |
+| `time_ahead_ms`               | how far shard time is ahead of the time of day, rounded to seconds; normally 0     |
 | `lag`, `lag_<node>`           | on a leader, the entries not yet acknowledged by the slowest and by each follower  |
 """
 
@@ -80,6 +81,7 @@ def _replica_fields(replica: Replica) -> Fields:
         "prepared_ms": int(locks.held_s * 1000),
         "commands": replica.handle.commands_received,
         "rejects": "+".join(rejecting_resources(replica)),
+        "time_ahead_ms": replica.machine.time.ahead_ms(),
     }
     lag = group.lag()
     if lag:
