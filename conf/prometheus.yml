@@ -9,8 +9,9 @@ scrape_configs:
     static_configs:
       - targets: ["n1:9121", "n2:9121", "n3:9121"]
     relabel_configs:
+      # Grafana merges the series that have the same `node`, so it keeps any port other than 9121.
       - source_labels: [__address__]
-        regex: "([^:]+):.*"
+        regex: "(.*?)(?::9121)?"
         target_label: node
 
   # The --metrics-port of each archive follower, such as "10.0.0.4:9122"; see docs/standby.md.

@@ -325,6 +325,81 @@ def test_the_dashboard_shows_one_cluster_at_a_time(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+# Situation: (a panel, series with one sample per minute, the panel's values by their labels after eight minutes).
+PANELS: dict[str, tuple[str, dict[str, str], dict[str, float]]] = {
+    "scrapes at different moments": (
+        "Replica lag (entries)",
+        {
+            'shard_applied_index{node="n1",shard="0"}': "667+8000x8",
+            'shard_applied_index{node="n2",shard="0"}': "0+8000x8",
+            'shard_lag_entries{node="n1",shard="0"}': "3x8",
+            'shard_lag_entries{node="n2",shard="0"}': "0x8",
+        },
+        {'{shard="0"}': 3},
+    ),
+    "restart from an earlier index": (
+        "Entries applied per second",
+        {'shard_applied_index{node="n1",shard="0"}': "9000000x7 8999990"},
+        {'{node="n1"}': 0},
+    ),
+    "steady writes": (
+        "Entries applied per second",
+        {'shard_applied_index{node="n1",shard="0"}': "0+600x8"},
+        {'{node="n1"}': 10},
+    ),
+    "all shards led": (
+        "Shards without a leader",
+        {'shard_voters{node="n1",shard="0"}': "1x8", 'shard_is_leader{node="n1",shard="0"}': "1x8"},
+        {"{}": 0},
+    ),
+    "all replicas of a shard down": (
+        "Shards without a leader",
+        {
+            'shard_voters{node="n1",shard="0"}': "1x8",
+            'shard_voters{node="n1",shard="1"}': "1x8",
+            'shard_is_leader{node="n1",shard="0"}': "1x8",
+        },
+        {"{}": 1},
+    ),
+    "one election and a new replica": (
+        "Elections",
+        {
+            'shard_term{node="n1",shard="0"}': "7x6 8 8",
+            'shard_term{node="n2",shard="0"}': "7x7 8",
+            'shard_term{node="n1",shard="1"}': "5x8",
+            'shard_term{node="n2",shard="1"}': "_x6 0 5 5",
+        },
+        {'{shard="0"}': 1, '{shard="1"}': 0},
+    ),
+    "errors": ("Error replies per second", {'errors_total{node="n1"}': "0+120x8"}, {'{node="n1"}': 2}),
+}
+
+
+@pytest.mark.parametrize("name", PANELS)
+def test_a_panel_shows_the_true_value(name: str, tmp_path: Path) -> None:
+    title, series, values = PANELS[name]
+    [panel] = [
+        each for each in json.loads((ROOT / "conf/grafana.json").read_text())["panels"] if each["title"] == title
+    ]
+    query = re.sub(r"\$(namespace|service)", "", panel["targets"][0]["expr"]).replace("$__rate_interval", "4m")
+    expected = [{"labels": labels, "value": value} for labels, value in values.items()]
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": f"respkv_{each}", "values": samples} for each, samples in series.items()],
+        "promql_expr_test": [{"expr": query, "eval_time": "8m", "exp_samples": expected}],
+    }
+    (tmp_path / "tests.yml").write_text(json.dumps({"tests": [test]}))
+    done = run_tool("promtool", "test", "rules", tmp_path / "tests.yml")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_nodes_of_one_machine_get_different_labels() -> None:
+    [pattern] = re.findall(r'regex: "(.*)"', (ROOT / "conf/prometheus.yml").read_text())
+    targets = ("n1:9121", "n1:9122", "n1:19121", "[::1]:9121", "[::1]:9122")
+    labels = [re.sub(f"^(?:{pattern})$", r"\1", target) for target in targets]
+    assert labels == ["n1", "n1:9122", "n1:19121", "[::1]", "[::1]:9122"]
+
+
 def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tests(tmp_path: Path) -> None:
     assumed = {
         (f"respkv_{series.partition('{')[0]}", frozenset(re.findall(r'(\w+)="', series)) - {"instance"})
