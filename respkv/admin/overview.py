@@ -11,7 +11,7 @@ import time
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property, cmp_to_key, partial
 from typing import Any, Final
 
 from respkv.address import is_loopback
@@ -20,7 +20,7 @@ from respkv.admin.client import Address, Client, ClientError, ignoring_refusal, 
 from respkv.admin.client_name import CLIENT_NAME
 from respkv.admin.concurrency import QUERIES_IN_FLIGHT
 from respkv.admin.probe import readiness_problem
-from respkv.cluster.topology import redis_id
+from respkv.cluster.topology import precedes, redis_id
 from respkv.config.advice import cluster_warnings, mistake_warning, overridden_warning
 from respkv.control.status import ClusterStatus
 from respkv.control.status_info import from_info
@@ -35,6 +35,14 @@ _BYPASS_S: Final = 60.0
 _bypassed: dict[Address, tuple[float, str]] = {}
 """The addresses that were slow to fail although their nodes responded elsewhere, each with the time until which it is
 not tried again, and its error. Otherwise a firewall that drops packets would delay every query."""
+
+
+def _compare_ids(one: str, other: str) -> int:
+    return precedes(other, one) - precedes(one, other)
+
+
+node_order: Final = cmp_to_key(_compare_ids)
+"""The sort key of node ids, so that a list does not depend on which node was queried first."""
 
 
 @dataclass

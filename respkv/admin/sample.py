@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from respkv.admin.overview import NodeStatus, Watcher
+from respkv.admin.overview import NodeStatus, Watcher, node_order
 from respkv.admin.summary import NodeSummary, summarize
 from respkv.histogram import REQUEST_KINDS, percentiles
 from respkv.printable import printable
@@ -41,6 +41,8 @@ def sample_cluster(watcher: Watcher) -> dict[str, Any]:
     `by_command` leave out `MONITORING_COMMANDS`, whose calls are in `monitoring`.
     """
     nodes = watcher.gather(SLOWLOG_ENTRIES)
+    if not all(node.error for node in nodes):  # otherwise the first error is that of the address that was asked for
+        nodes = sorted(nodes, key=lambda node: node_order(node.node))
     summary = summarize(nodes)
     slow = [_slow(node, entry) for node in nodes for entry in node.slow]
     data: dict[str, Any] = msgspec.to_builtins(summary)

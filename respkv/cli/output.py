@@ -6,6 +6,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -20,10 +21,12 @@ from respkv.errors import KnownError
 from respkv.printable import printable
 
 if TYPE_CHECKING:
-    from rich.console import Console
+    from rich.console import Console, ConsoleOptions, RenderResult
+    from rich.table import Table
     from rich.text import Text
 
 WIDE: Final = 400  # columns, more than any table needs
+_FOLDED_WIDTH_MIN: Final = 20
 _NAME_CONFLICTS: Final = (
     KnownError.INDEX_EXISTS, KnownError.ALIAS_EXISTS, KnownError.NAME_TAKEN_BY_INDEX, KnownError.NAME_TAKEN_BY_ALIAS
 )  # fmt: skip
@@ -116,6 +119,55 @@ def console(*, stderr: bool = False) -> Console:
     plain = partial(Console, stderr=stderr, markup=False, emoji=False, highlight=False)
     found = plain()
     return found if found.is_terminal else plain(width=WIDE)
+
+
+@dataclass(frozen=True)
+class Fitted:
+    """Renders `table` without cutting its headings or values.
+
+    A table that is too wide for the console loses its borders. If that is not enough, it is split into several, which
+    repeat its first `key_columns`. A column with `overflow="fold"` holds free text, and gets the remaining width.
+    """
+
+    table: Table
+    key_columns: int = 1
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        table, unlimited = self.table, options.update_width(WIDE)
+        if console.measure(table, options=unlimited).maximum <= options.max_width:
+            yield table
+            return
+        widths = []
+        for column in table.columns:
+            width = max(console.measure(each, options=unlimited).maximum for each in (column.header, *column.cells))
+            widths.append(min(width, _FOLDED_WIDTH_MIN) if column.overflow == "fold" else width)
+
+        def fits(indexes: list[int], gap: int) -> bool:
+            return sum(widths[index] + gap for index in indexes) - gap <= options.max_width
+
+        keys = list(range(self.key_columns))
+        parts = [[*keys, self.key_columns]]
+        for index in range(self.key_columns + 1, len(widths)):
+            if fits([*parts[-1], index], gap=1):
+                parts[-1].append(index)
+            else:
+                parts.append([*keys, index])
+        for part in parts:
+            yield self._part(
+                part, 2 if fits(part, gap=2) else 1, is_first=part is parts[0], folds=not fits(part, gap=1)
+            )
+
+    def _part(self, indexes: list[int], gap: int, *, is_first: bool, folds: bool) -> Table:
+        from rich.table import Table
+
+        title, columns = self.table.title if is_first else None, [self.table.columns[index] for index in indexes]
+        part = Table(title=title, title_justify="left", box=None, padding=(0, gap, 0, 0), pad_edge=False)
+        for column in columns:
+            no_wrap = not folds and column.overflow != "fold"
+            part.add_column(column.header, justify=column.justify, no_wrap=no_wrap, overflow="fold")
+        for row in zip(*(column.cells for column in columns), strict=True):
+            part.add_row(*row)
+        return part
 
 
 def cell(value: object, style: str = "") -> Text:

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from respkv.admin.client import Address
-from respkv.admin.overview import NodeStatus, gather
+from respkv.admin.overview import NodeStatus, gather, node_order
 from respkv.admin.summary import NodeSummary, ReplicaSummary, Summary, check
 from respkv.cli.credentials import with_login_hint
-from respkv.cli.output import cell, console, print_error, say
+from respkv.cli.output import Fitted, cell, console, print_error, say
 from respkv.config import Config, parsing
 from respkv.suggestions import URL_VARIABLE
 
@@ -62,7 +62,7 @@ def describe_releases(releases: Iterable[tuple[str, str | None]]) -> list[str]:
     for node, release in releases:
         if release is not None:
             nodes.setdefault(release, []).append(node)
-    return [f"respkv {release} on {', '.join(names)}" for release, names in nodes.items()]
+    return [f"respkv {release} on {', '.join(sorted(names, key=node_order))}" for release, names in nodes.items()]
 
 
 def describe_downtime(since: float) -> str:
@@ -75,7 +75,7 @@ def describe_free_space(free_bytes: int | None) -> str:
 
 def _show(nodes: list[NodeStatus], summary: Summary) -> None:
     out, cluster, change = console(), summary.cluster, summary.change
-    out.print(_nodes_table(nodes, summary.nodes))
+    out.print(Fitted(_nodes_table(nodes, summary.nodes)))
     say(*describe_releases((each.node, each.release) for each in summary.nodes))
     for node in nodes:
         if problem := node.reason or node.not_ready:
@@ -83,7 +83,7 @@ def _show(nodes: list[NodeStatus], summary: Summary) -> None:
     for name, since in summary.down_since.items():
         say(f"{name}: {describe_downtime(since)}")
     if summary.shards:
-        out.print(_shards_table(summary))
+        out.print(Fitted(_shards_table(summary), key_columns=2))
     if cluster is not None:
         say(describe_cluster(cluster.version, is_upgrade_due=cluster.upgrade_due))
     if summary.backup is not None:
@@ -95,21 +95,20 @@ def _show(nodes: list[NodeStatus], summary: Summary) -> None:
 
 
 def _nodes_table(nodes: list[NodeStatus], summaries: Sequence[NodeSummary]) -> Table:
-    from rich.table import Column, Table
+    from rich.table import Table
 
     uses_tls = any(node.endpoint and node.endpoint.tls for node in nodes)  # then the port may belong to either view
     has_standalone = any(node.info.get("redis_mode") == "standalone" for node in nodes[1:])
     address = "cluster view" if len(nodes) > 1 and not (uses_tls or has_standalone or nodes[0].is_strict) else "address"
-    names = (Column("node", no_wrap=True), Column(address, no_wrap=True))
     columns = ("state", "leads", "replicas", "keys", "size", "free", "clients")
-    table = Table(*names, *columns, title="Nodes", title_justify="left")
+    table = Table("node", address, *columns, title="Nodes", title_justify="left")
     shows_zones = has_zones(each.zone for each in summaries)
     if shows_zones:
         table.add_column("zone")
     shows_engines = any(node.info.get("engine", Config.engine) != Config.engine for node in nodes)
     if shows_engines:
         table.add_column("engine")
-    for node, summary in zip(nodes, summaries, strict=True):
+    for node, summary in sorted(zip(nodes, summaries, strict=True), key=lambda pair: node_order(pair[0].node)):
         roles = [values.get("role") for values in node.shards.values()]
         keys = sum(int(values.get("keys", 0)) for values in node.shards.values())
         size = sum(int(values.get("bytes", 0)) for values in node.shards.values())
@@ -139,7 +138,7 @@ def _shards_table(summary: Summary) -> Table:
         number, non_voters = str(shard.shard), shard.non_voters or ()
         if shard.leader is None:
             table.add_row(number, cell("no leader", "red"))
-        for replica in sorted(shard.replicas, key=lambda replica: replica.node != shard.leader):
+        for replica in sorted(shard.replicas, key=lambda each: (each.node != shard.leader, node_order(each.node))):
             table.add_row(number, *_replica_row(replica, is_non_voter=replica.node in non_voters))
         for name in (*(shard.voters or ()), *non_voters):
             if all(replica.node != name for replica in shard.replicas):

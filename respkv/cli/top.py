@@ -22,7 +22,7 @@ from rich.text import Text
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import CROSS_SHARD_COUNTERS, sample_cluster
 from respkv.cli import output
-from respkv.cli.output import cell, message
+from respkv.cli.output import Fitted, cell, message
 from respkv.cli.status import (
     address_of,
     describe_cluster,
@@ -40,7 +40,7 @@ _BUSIEST: Final = 3
 _BARS: Final = " ▁▂▃▄▅▆▇█"
 _HISTORY: Final = 60
 _EVERY_S_MAX: Final = 3600
-_NAME_WIDTH: Final = 8  # the minimum in a narrow terminal
+_NAME_WIDTH: Final = 8  # aligns the tables
 _NO_CALLS: Final = {"calls": 0.0, "us": 0.0, "p99_us": 0.0}
 
 
@@ -138,7 +138,7 @@ def _screen(now: dict[str, Any], before: dict[str, Any], history: list[float]) -
     optional = _overload(now, before, seconds), _cold_reads(now, before, seconds)
     tables = [_nodes(now, before), *(table for table in optional if table.rows)]
     tables += _shards(now, before, seconds), _commands(called, seconds), _slow(now)
-    return Group(_latency(now), head, *cross_shard, *_notices(now), *tables)
+    return Group(_latency(now), head, *cross_shard, *_notices(now), *map(Fitted, tables))
 
 
 def _milliseconds(us: int) -> str:
@@ -286,9 +286,11 @@ def _commands(called: dict[str, dict[str, float]], seconds: float) -> Table:
 
 
 def _slow(now: dict[str, Any]) -> Table:
-    table = _table("Slow commands", "time", "node", "ms", "command")
-    table.columns[3].justify = "left"
+    table = _table("Slow commands", "time", "node", "ms")
+    table.add_column("command", overflow="fold")
     for entry in now["slow"][:5]:
         at = time.strftime("%H:%M:%S", time.localtime(entry["time"]))
-        table.add_row(at, cell(entry["node"]), f"{entry['us'] / 1000:,.1f}", cell(entry["command"]))
+        command = cell(entry["command"])
+        command.no_wrap, command.overflow = True, "ellipsis"  # its arguments could fill the screen
+        table.add_row(at, cell(entry["node"]), f"{entry['us'] / 1000:,.1f}", command)
     return table

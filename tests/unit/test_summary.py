@@ -386,6 +386,40 @@ def test_a_lost_node_is_down_although_its_replacement_responds_at_its_address(mo
     assert [(node.node, bool(node.error)) for node in nodes] == [("n1", False), ("n2", True), ("n3", False)]
 
 
+@pytest.mark.parametrize("command", ["status", "top --once --every 0"])
+def test_nodes_are_listed_in_one_order_whichever_is_queried(command: str, shown: Any) -> None:
+    nodes = [responding(name, None) for name in ("n2", "n10", "n1")]
+    for queried in (nodes, nodes[::-1]):
+        assert re.findall(r"(n\d+):1", shown(command, queried)) == ["n1", "n2", "n10"]
+
+
+@pytest.mark.parametrize("command", ["status", "top --once --every 0"])
+@pytest.mark.parametrize("domain", ["", ".respkv-headless.production.svc.cluster.local"], ids=["short", "long"])
+@pytest.mark.parametrize("count", [1, 5])
+def test_a_terminal_of_80_columns_shows_every_heading_and_value(
+    command: str, domain: str, count: int, shown: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members = [member(number + 1, f"respkv-{number}{domain}", zone=f"eu-west-{number}") for number in range(count)]
+    view = status(members, [shard(number, " ".join(each.id for each in members)) for number in range(count)])
+    nodes = [responding(each.id, view, *["follower" if each.id != "n1" else "leader"] * count) for each in members]
+    for node, each in zip(nodes, members, strict=True):
+        node.address = each.address
+        node.info |= {"disk_free_bytes": str(900 << 30), "connected_clients": "10000", "cold_reads": "1"}
+        node.info |= {"queue_delay_ms": "1500", "busiest_commands": "zrangebyscore=0.6", "busiest_clients": "app=0.5"}
+        for values in node.shards.values():
+            values |= dict.fromkeys(("commit", "applied", "keys", "bytes"), "1034567890")
+    nodes[0].slow = [[0, 0, 1, [b"MGET", *[b"k" * 90] * 9], b"client", b""]]
+
+    def words(columns: int) -> set[str]:
+        monkeypatch.setattr("rich.console.Console.is_terminal", True)
+        monkeypatch.setenv("COLUMNS", str(columns))
+        monkeypatch.setenv("TERM", "xterm")
+        text = re.sub(r"\x1b\[[\d;]*m", "", shown(command, nodes))
+        return set(re.findall(r"[\w.:/-]+…?", re.sub("MGET k.*", "MGET", text)))
+
+    assert words(80) == words(400) >= {"node", "clients", members[-1].address}
+
+
 def test_a_single_replica_after_a_join_gives_one_warning() -> None:
     node = responding("n1", status(THREE, [shard(0, "n1")]), "leader")
     node.info |= {"nodes": "3", "replication_factor": "1"}

@@ -87,7 +87,7 @@ def with_dashboard(
             sample = _sample([_as_user(each, environ.get("HTTP_AUTHORIZATION", "")) for each in addresses()])
         finally:
             samples.release()
-        error = sample["nodes"][0]["error"]
+        error = _failure(sample)
         if error.startswith(_AUTH_ERRORS):
             login = "WWW-Authenticate", 'Basic realm="respkv"'
             return respond(start, "401 Unauthorized", "text/plain", error, login)
@@ -101,8 +101,14 @@ def with_dashboard(
 def _sample(addresses: list[Address]) -> dict[str, Any]:
     """Samples the cluster through the first of this node's addresses that responds."""
     sample = sample_cluster(Watcher(addresses[0]))
-    error = sample["nodes"][0]["error"]
+    error = _failure(sample)
     return _sample(addresses[1:]) if error and not error.startswith(_AUTH_ERRORS) and addresses[1:] else sample
+
+
+def _failure(sample: dict[str, Any]) -> str:
+    """Returns the error of this node if no node has responded, and otherwise an empty string."""
+    errors: list[str] = [node["error"] for node in sample["nodes"]]
+    return errors[0] if all(errors) else ""
 
 
 def _names_this_machine(header: str, node: Address) -> bool:

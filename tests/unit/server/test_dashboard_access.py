@@ -35,6 +35,16 @@ def test_a_remote_visitor_needs_whatever_would_authenticate_a_client(options, st
     assert statuses == [status]
 
 
+@pytest.mark.parametrize(("errors", "status"), [(["NOAUTH", ""], "200"), (["NOAUTH"], "401")])
+def test_a_visitor_is_asked_to_log_in_only_if_no_node_responds(errors, status, monkeypatch) -> None:
+    sample = {"nodes": [{"error": each} for each in errors], "warnings": []}
+    monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", lambda _watcher: sample)
+    node, statuses = Address("127.0.0.1", 6379), []
+    app = with_dashboard(None, node, lambda: None, lambda: True, lambda: [node])
+    app({"PATH_INFO": "/overview", "REMOTE_ADDR": "127.0.0.1"}, lambda line, _headers: statuses.append(line[:3]))
+    assert statuses == [status]
+
+
 def test_only_a_few_samples_are_taken_at_a_time(monkeypatch) -> None:
     node, statuses = Address("127.0.0.1", 6379), []
     app = with_dashboard(None, node, lambda: None, lambda: True, lambda: [node])
