@@ -11,6 +11,7 @@ node therefore keeps time with `Clock.now` and uses wall clocks only to correct 
 - A jump of more than `NEAR_S` is accepted only after it has persisted for `clock_jump_accepted_after_s`. A jump
   that persists, as after a machine was paused, is real; one that is soon undone was an error. At startup, and when a
   peer first reports its time, there is no reliable baseline, so a jump is accepted immediately.
+- Until it is accepted or undone, a jump is *pending*. The *corrected time* is the estimate plus the pending jump.
 
 The estimate can go backwards. Each shard derives from it a time that does not (`respkv.shard.state.clock`).
 """
@@ -18,6 +19,7 @@ The estimate can go backwards. Each shard derives from it a time that does not (
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from statistics import median_low
 from typing import Final
 
@@ -35,20 +37,27 @@ UPDATE_INTERVAL_S: Final = 0.02
 
 
 class TimeOfDay:
-    """One node's estimate of Unix time. All wall clocks are represented as their offset from its `Clock.now`."""
+    """One node's estimate of Unix time. All wall clocks are represented as their offset from its `Clock.now`.
 
-    def __init__(self, node: str = "", *, clock: Clock, tunables: Tunables) -> None:
+    `on_own_jump` is called when the local wall clock has jumped, so that the peers can be told at once.
+    """
+
+    def __init__(
+        self, node: str = "", *, clock: Clock, tunables: Tunables, on_own_jump: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_own_jump = on_own_jump
         self._now, self._unix_s = clock.now, clock.unix_s
         self._jump_accepted_after_s = tunables.clock_jump_accepted_after_s
         self._node = node
         self._machines: dict[str, tuple[str, str]] = {}  # node id -> zone and host, for the nodes that have a zone
         now = self._updated_at = self._now()
-        self._offset_s = self._unix_s() - now
+        self._offset_s = self._own_offset_s = self._unix_s() - now
         self._peer_offsets_s: dict[str, float] = {}
         self._lacks_baseline = True
         self._differs = False
         self._jumped_at: float | None = None
         self._jump_s = 0.0
+        self._pending_ms = 0
 
     def now_ms(self) -> int:
         """Returns the estimated Unix time in milliseconds."""
@@ -56,6 +65,13 @@ class TimeOfDay:
         if now - self._updated_at > UPDATE_INTERVAL_S:
             self._update(now)
         return int((now + self._offset_s) * 1000)
+
+    def pending_jump_ms(self) -> int:
+        """Returns the size of the pending jump, or 0. It includes a jump that the local clock has only just made."""
+        now = self._now()
+        if now - self._updated_at > UPDATE_INTERVAL_S or abs(self._unix_s() - now - self._own_offset_s) > NEAR_S:
+            self._update(now)
+        return self._pending_ms
 
     def on_peer_time(self, peer: str, unix_ms: int) -> None:
         """Records that the wall clock of node `peer` has just read `unix_ms`."""
@@ -80,7 +96,11 @@ class TimeOfDay:
 
     def _update(self, now: float) -> None:
         slew_s, self._updated_at = (now - self._updated_at) * SLEW_RATE, now
-        error_s = self._target_offset(now) - self._offset_s
+        before_s, self._own_offset_s = self._own_offset_s, self._unix_s() - now
+        if abs(self._own_offset_s - before_s) > NEAR_S:
+            self._on_own_jump()
+        target_s = self._target_offset(self._own_offset_s)
+        error_s = target_s - self._offset_s
         lacks_baseline, self._lacks_baseline = self._lacks_baseline, False
         if abs(error_s) <= NEAR_S:
             self._offset_s += min(max(error_s, -slew_s), slew_s)
@@ -88,12 +108,13 @@ class TimeOfDay:
             self._offset_s += error_s
         else:
             self._track_jump(now, error_s)
+            left_s = target_s - self._offset_s
+            self._pending_ms = round(left_s * 1000) if abs(left_s) > NEAR_S else 0
             return
-        self._jumped_at = None
+        self._jumped_at, self._pending_ms = None, 0
 
-    def _target_offset(self, now: float) -> float:
-        """Returns the offset to follow: that of the local wall clock, or the median if the local one is an outlier."""
-        own = self._unix_s() - now
+    def _target_offset(self, own: float) -> float:
+        """Returns the offset to follow: `own`, that of the local wall clock, or the median if that is an outlier."""
         clocks = self._clocks(own)
         median = median_low(clocks)
         differs = abs(own - median) > (NEAR_S / 2 if self._differs else NEAR_S)

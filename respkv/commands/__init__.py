@@ -6,8 +6,8 @@ By convention, `args` is a command's name followed by its arguments, and `spec` 
 the helpers that several data types share, `kind` is the class that implements the type.
 
 Expiry times are in ms of shard time, `db.now_ms`. It never goes backwards, so it can be ahead of Unix time, by
-`db.ahead_ms`. A time in an argument or reply counts units of `unit_ms` (1000 or 1) from `base_ms`, which is `db.now_ms`
-for a TTL, and `db.ahead_ms` for a Unix time.
+`db.ahead_ms`. A time in an argument counts units of `unit_ms` (1000 or 1) from `base_ms`, which is `db.ttl_base_ms` for
+a TTL, and `db.ahead_ms` for a Unix time.
 """
 
 from respkv.commands import blocking, bloom_filters, documents, functions, hyperloglogs, scripts

@@ -75,9 +75,21 @@ class Db(StringOps, CollectionOps):
         """A second `Db` on the same storage engine. It reads the data as of the last applied Raft entry, even while
         this one has a write transaction open."""
         reader = Db(self._writer, self._now, self.slot_record)
-        reader.ahead_ms, reader.encodings, reader.polls = self.ahead_ms, self.encodings, self.polls
+        reader.ahead_ms, reader.corrected_ms = self.ahead_ms, self.corrected_ms
+        reader.encodings, reader.polls = self.encodings, self.polls
         reader.idle, reader._raws, reader.writer_pages = self.idle, self._raws, self.writer_pages
         return reader
+
+    @property
+    def ttl_base_ms(self) -> int:
+        """The time from which a new TTL counts: `now_ms`, or the later time to which that is about to jump."""
+        return max(self.now_ms, self.corrected_ms)
+
+    def ttl_ms(self, at_ms: int) -> int:
+        """The time left until the expiry `at_ms`. A pending jump counts only if that may have been set after it."""
+        base_ms = self.ttl_base_ms
+        is_older = at_ms < base_ms - 1000 * self.tunables.clock_jump_accepted_after_s
+        return max(0, at_ms - (self.now_ms if is_older else base_ms))
 
     def database(self, number: int) -> Db:
         """The object through which commands access database `number` of this shard."""
@@ -236,6 +248,13 @@ class Database:
     @property
     def ahead_ms(self) -> int:
         return self._db.ahead_ms
+
+    @property
+    def ttl_base_ms(self) -> int:
+        return self._db.ttl_base_ms
+
+    def ttl_ms(self, at_ms: int) -> int:
+        return self._db.ttl_ms(at_ms)
 
     @property
     def encodings(self) -> Encodings:

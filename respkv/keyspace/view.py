@@ -59,7 +59,9 @@ class ReadView:
         self.fetcher = engine.fetcher
         self.now_ms = engine.clock_ms
         self.ahead_ms = 0
-        """How far `now_ms` is ahead of Unix time, to convert times in commands and replies."""
+        """How far `ttl_base_ms` is ahead of Unix time, to convert times in commands and replies."""
+        self.corrected_ms = 0
+        """The corrected time while a jump of the wall clocks is pending (`respkv.cluster.timeofday`), else 0."""
         self.idle = IdleTimes(engine)
         self.usage: Usage | None = None  # set while the eviction policy needs it
         self.suspender = Suspender(now, fetcher=engine.fetcher)

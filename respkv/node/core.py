@@ -187,7 +187,9 @@ class NodeCore:
         self.budget = Budget(environment.clock)
         self.pace = BatchPacer(environment.clock.now)
         self.scheduler = Scheduler(self, self.replicas, environment.call_soon, self.pace, environment.fatal)
-        self.time_of_day = TimeOfDay(config.node, clock=environment.clock, tunables=environment.tunables)
+        self.time_of_day = TimeOfDay(
+            config.node, clock=environment.clock, tunables=environment.tunables, on_own_jump=self._announce_time
+        )
         self.maps.watch(self.time_of_day.follow)
         self._environment = environment
         self._shard_count = shard_count.ShardCountGuess(config, self.topology, environment.disk)
@@ -234,6 +236,9 @@ class NodeCore:
         """The topology of the current cluster map."""
         return self.maps.current.topology
 
+    def _announce_time(self) -> None:
+        self.peers.ping()
+
     # -- assembly
 
     def _make_replica_set(self, identity: Identity) -> ReplicaSet:
@@ -249,6 +254,7 @@ class NodeCore:
             pace=self.pace,
             fetch_pool=environment.fetch_pool,
             unix_ms=self.time_of_day.now_ms,
+            pending_jump_ms=self.time_of_day.pending_jump_ms,
             snapshot_limit=RateLimit(lambda: self.live.config.snapshot_bytes_per_second, environment.clock.now),
         )
         return ReplicaSet(

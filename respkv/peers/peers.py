@@ -414,6 +414,11 @@ class Peers:
 
     # -- pings
 
+    def ping(self) -> None:
+        """Pings every peer ahead of time, which tells it the reading of the wall clock."""
+        for link in self.links.values():
+            self._ping(link)
+
     async def _watch(self) -> None:
         """Pings every link so that idle ones stay alive, and closes those that are dead."""
         while True:

@@ -85,7 +85,7 @@ def _expire_at(name: str, text: bytes, unit_ms: int, base_ms: int) -> int:
         raise errors.generic("invalid expire time, must be >= 0")
     if value * unit_ms > AT_MS_MAX - base_ms:
         raise errors.invalid_expire(name)
-    return value * unit_ms + base_ms
+    return value * unit_ms + base_ms if value else 0  # a TTL of 0 has passed, even if `base_ms` is after `db.now_ms`
 
 
 # --- setting expiries ---
@@ -170,7 +170,7 @@ _expiry_write = partial(
     syntax="key seconds:integer" + _CONDITION + _FIELDS,
 )
 def hexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _expire(db, args, "hexpire", 1000, db.now_ms)
+    return _expire(db, args, "hexpire", 1000, db.ttl_base_ms)
 
 
 @_expiry_write(
@@ -180,7 +180,7 @@ def hexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key milliseconds:integer" + _CONDITION + _FIELDS,
 )
 def hpexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _expire(db, args, "hpexpire", 1, db.now_ms)
+    return _expire(db, args, "hpexpire", 1, db.ttl_base_ms)
 
 
 @_expiry_write(
@@ -233,8 +233,8 @@ def _persist_field(value: HashValue, name: bytes) -> int:
 # --- reading expiries ---
 
 
-def _times(db: Db, args: list[bytes], unit_ms: int, base_ms: int) -> Reply:
-    """Implements HTTL and its variants: returns each field's expiry relative to `base_ms`, in units of `unit_ms`.
+def _times(db: Db, args: list[bytes], unit_ms: int, *, is_ttl: bool) -> Reply:
+    """Implements HTTL and its variants: returns each field's expiry as a TTL or a Unix time, in units of `unit_ms`.
 
     Times are rounded up. The result is -1 for a field without an expiry, and -2 for a missing field.
     """
@@ -246,7 +246,8 @@ def _times(db: Db, args: list[bytes], unit_ms: int, base_ms: int) -> Reply:
             found.append(_ABSENT)
         else:
             at_ms = value.expire_at_ms(name)
-            found.append(-((base_ms - at_ms) // unit_ms) if at_ms else _NO_EXPIRY)
+            time_ms = db.ttl_ms(at_ms) if is_ttl else at_ms - db.ahead_ms
+            found.append(-(-time_ms // unit_ms) if at_ms else _NO_EXPIRY)
     return found
 
 
@@ -270,7 +271,7 @@ _expiry_read = partial(
     tips="nondeterministic_output",
 )
 def httl(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _times(db, args, 1000, db.now_ms)
+    return _times(db, args, 1000, is_ttl=True)
 
 
 @_expiry_read(
@@ -280,17 +281,17 @@ def httl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     tips="nondeterministic_output",
 )
 def hpttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _times(db, args, 1, db.now_ms)
+    return _times(db, args, 1, is_ttl=True)
 
 
 @_expiry_read("HEXPIRETIME", arity=-5, summary="Return the expiry of hash fields as a Unix time in seconds")
 def hexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _times(db, args, 1000, db.ahead_ms)
+    return _times(db, args, 1000, is_ttl=False)
 
 
 @_expiry_read("HPEXPIRETIME", arity=-5, summary="Return the expiry of hash fields as a Unix time in milliseconds")
 def hpexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _times(db, args, 1, db.ahead_ms)
+    return _times(db, args, 1, is_ttl=False)
 
 
 # --- combined reads and writes ---
@@ -313,7 +314,8 @@ def _options(db: Db, name: str, args: list[bytes], other_expiry: bytes) -> _Opti
     `other_expiry` is the command's expiry option that takes no time: PERSIST for HGETEX, KEEPTTL for HSETEX.
     """
     found, sets = _Options(), name == "hsetex"
-    units = {b"EX": (1000, db.now_ms), b"PX": (1, db.now_ms), b"EXAT": (1000, db.ahead_ms), b"PXAT": (1, db.ahead_ms)}
+    base_ms = db.ttl_base_ms
+    units = {b"EX": (1000, base_ms), b"PX": (1, base_ms), b"EXAT": (1000, db.ahead_ms), b"PXAT": (1, db.ahead_ms)}
     at = 2
     while at < len(args):
         word = args[at].upper()

@@ -149,7 +149,7 @@ def _expire(db: Db, args: list[bytes], name: str, unit_ms: int, base_ms: int) ->
             or (b"LT" in conditions and has_expiry and at_ms >= current_ms)
         ):
             return 0
-    expires = at_ms > db.now_ms
+    expires = at_ms > db.now_ms and at_ms > base_ms
     if not (db.set_expiry(key, at_ms) if expires else db.delete(key)):
         return 0
     db.notify(GENERIC, b"expire" if expires else b"del", key)
@@ -181,7 +181,7 @@ _expiry_write = partial(
     history=_CONDITION_HISTORY,
 )
 def expire(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _expire(db, args, "expire", 1000, db.now_ms)
+    return _expire(db, args, "expire", 1000, db.ttl_base_ms)
 
 
 @_expiry_write(
@@ -193,7 +193,7 @@ def expire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     history=_CONDITION_HISTORY,
 )
 def pexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _expire(db, args, "pexpire", 1, db.now_ms)
+    return _expire(db, args, "pexpire", 1, db.ttl_base_ms)
 
 
 @_expiry_write(
@@ -229,15 +229,15 @@ def persist(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-def _time(db: Db, key: bytes, base_ms: int, unit_ms: int) -> int:
-    """Returns the key's expiry relative to `base_ms`, in units of `unit_ms` and rounded to the nearest.
+def _time(db: Db, key: bytes, unit_ms: int, *, is_ttl: bool) -> int:
+    """Returns the key's expiry as a TTL or a Unix time, in units of `unit_ms` and rounded to the nearest.
 
     Returns -1 if the key has no expiry, and -2 if it is missing.
     """
     at_ms = db.expire_at_ms(key)
     if at_ms == NO_EXPIRY:
         return -1 if db.exists(key) else -2
-    return (at_ms - base_ms + unit_ms // 2) // unit_ms
+    return ((db.ttl_ms(at_ms) if is_ttl else at_ms - db.ahead_ms) + unit_ms // 2) // unit_ms
 
 
 _expiry_read = partial(
@@ -254,7 +254,7 @@ _expiry_read = partial(
     history=("2.8.0 Returns -2 for a missing key",),
 )
 def ttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _time(db, args[1], db.now_ms, 1000)
+    return _time(db, args[1], 1000, is_ttl=True)
 
 
 @_expiry_read(
@@ -266,19 +266,19 @@ def ttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     history=("2.8.0 Returns -2 for a missing key",),
 )
 def pttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _time(db, args[1], db.now_ms, 1)
+    return _time(db, args[1], 1, is_ttl=True)
 
 
 @_expiry_read("EXPIRETIME", arity=2, since="7.0.0", summary="Return the expiry of a key as a Unix time in seconds")
 def expiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _time(db, args[1], db.ahead_ms, 1000)
+    return _time(db, args[1], 1000, is_ttl=False)
 
 
 @_expiry_read(
     "PEXPIRETIME", arity=2, since="7.0.0", summary="Return the expiry of a key as a Unix time in milliseconds"
 )
 def pexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _time(db, args[1], db.ahead_ms, 1)
+    return _time(db, args[1], 1, is_ttl=False)
 
 
 # --- the whole keyspace ---

@@ -17,6 +17,7 @@ from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.data_types import DATA_TYPES, VALUES
 from respkv.keyspace.collections.hashes import HashValue
+from respkv.keyspace.collections.shifting import shifted_ms
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.events import GENERIC
 from respkv.keyspace.system import RESERVED
@@ -200,7 +201,10 @@ def payload_of(db: Db, key: bytes) -> bytes | None:
     """Returns the DUMP payload of `key`, whatever its size, or None if the key is absent."""
     value = db.any_collection(key)
     if isinstance(value, HashValue):
-        return rdb.dump(HASH, value.content(), {field: at_ms - db.ahead_ms for field, at_ms in value.expiries()})
+        shift_ms = -db.ahead_ms
+        return rdb.dump(
+            HASH, value.content(), {field: shifted_ms(at_ms, shift_ms) for field, at_ms in value.expiries()}
+        )
     if value is not None:
         return rdb.dump(value.type, value.exported())
     string = db.string(key)
@@ -325,7 +329,7 @@ def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
         ctx.require_version(DATA_TYPES[code].cluster_version, f"the type {DATA_TYPES[code].name}")
     value = _load(db, payload, ctx.value_bytes_max)
     if ttl_ms:
-        ttl_ms = wrap64(ttl_ms + (db.ahead_ms if options.absolute else db.now_ms))
+        ttl_ms = wrap64(ttl_ms + (db.ahead_ms if options.absolute else db.ttl_base_ms))
     if ttl_ms and ttl_ms <= db.now_ms:
         if db.delete(key):
             db.notify(GENERIC, b"del", key)

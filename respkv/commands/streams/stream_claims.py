@@ -11,7 +11,7 @@ from respkv import errors
 from respkv.commands.core.args import INT_MAX, at_least, integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command
-from respkv.commands.streams.stream_groups import find_group, note_poll, now_ms_of, touch_consumer
+from respkv.commands.streams.stream_groups import find_group, note_poll, now_ms_of, stamp_ms_of, touch_consumer
 from respkv.commands.streams.stream_ids import format_id, parse_id, parse_start
 from respkv.commands.streams.streams import entry_reply
 from respkv.errors import quoted
@@ -90,8 +90,8 @@ class _Claim(NamedTuple):
 def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream, group = find_group(db, args[1], args[2])
     idle_ms = integer_or_error(args[4], "Invalid min-idle-time argument for XCLAIM")
-    now_ms = now_ms_of(db)
-    claim = _Claim.parse(args[5:], now_ms)
+    now_ms, stamp_ms = now_ms_of(db), stamp_ms_of(db)
+    claim = _Claim.parse(args[5:], stamp_ms)
     if claim.last_id > group.last_id:
         group = group._replace(last_id=claim.last_id)
         stream.set_group(group)
@@ -110,7 +110,7 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
             continue
         touch_consumer(db, stream, group, args[3], args[1], active=True)
         deliveries = pending.deliveries + (not claim.only_ids) if claim.deliveries is None else claim.deliveries
-        delivered_ms = now_ms if claim.delivered_ms is None else claim.delivered_ms
+        delivered_ms = stamp_ms if claim.delivered_ms is None else claim.delivered_ms
         stream.set_pending(group, Pending(entry_id, args[3], delivered_ms, deliveries))
         found.append(format_id(entry_id) if claim.only_ids else meter.add(entry_reply(entry)))
     if not found:
@@ -160,7 +160,7 @@ def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
         elif idle_ms <= 0 or now_ms - pending.delivered_ms >= idle_ms:
             touch_consumer(db, stream, group, args[3], args[1], active=True)
             deliveries = pending.deliveries + (not only_ids)
-            stream.set_pending(group, Pending(pending.id, args[3], now_ms, deliveries))
+            stream.set_pending(group, Pending(pending.id, args[3], stamp_ms_of(db), deliveries))
             claimed.append(format_id(pending.id) if only_ids else meter.add(entry_reply(entry)))
     if not claimed:
         note_poll(db, stream, group, args[3], args[1])

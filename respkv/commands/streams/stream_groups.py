@@ -32,7 +32,13 @@ _CREATE_WORDS_MAX: Final = 8
 
 
 def now_ms_of(db: Db) -> int:
+    """Returns the Unix time up to which idle times count. A pending jump of the wall clocks makes nothing idle."""
     return db.now_ms - db.ahead_ms
+
+
+def stamp_ms_of(db: Db) -> int:
+    """Returns the Unix time from which a new idle time counts. It includes a pending jump."""
+    return db.ttl_base_ms - db.ahead_ms
 
 
 def _no_group(key: bytes, group: bytes, suffix: str = "") -> RespError:
@@ -106,7 +112,7 @@ def touch_consumer(db: Db, stream: StreamValue, group: Group, name: bytes, key: 
 
     `active` also updates its `active-time`. `key` is the stream's key.
     """
-    now_ms, known = now_ms_of(db), stream.consumer(group, name)
+    now_ms, known = stamp_ms_of(db), stream.consumer(group, name)
     active_ms = now_ms if active else 0 if known is None else known.active_ms
     if known != (name, now_ms, active_ms):
         stream.set_consumer(group, Consumer(name, now_ms, active_ms))
@@ -119,7 +125,7 @@ def note_poll(db: Db, stream: StreamValue, group: Group, name: bytes, key: bytes
     if stream.consumer(group, name) is None:
         touch_consumer(db, stream, group, name, key)
     else:
-        db.polls.note(db.stored(key), group.name, name, now_ms_of(db))
+        db.polls.note(db.stored(key), group.name, name, stamp_ms_of(db))
 
 
 @command(
@@ -189,7 +195,7 @@ def _start_group_read(db: Db, reading: Reading, key: bytes, text: bytes) -> tupl
 def claimable(db: Db, stream: StreamValue, group: Group, idle_ms: int) -> Iterator[tuple[Entry, Pending]]:
     """Yields the pending entries that still exist and have been idle for at least `idle_ms`, longest idle first."""
     latest_ms = now_ms_of(db) - idle_ms
-    due = takewhile(lambda each: each.delivered_ms <= latest_ms, stream.pending_by_delivery(group))
+    due = takewhile(lambda each: not idle_ms or each.delivered_ms <= latest_ms, stream.pending_by_delivery(group))
     entries = ((stream.entry(each.id), each) for each in due)
     return ((entry, pending) for entry, pending in entries if entry is not None)
 
@@ -222,9 +228,8 @@ def _claim(db: Db, stream: StreamValue, group: Group, consumer: bytes, entry: En
 
     Returns its part of the reply: its ID, fields, idle time and previous delivery count.
     """
-    now_ms = now_ms_of(db)
-    stream.set_pending(group, Pending(entry.id, consumer, now_ms, pending.deliveries + 1))
-    return [*entry_reply(entry), max(0, now_ms - pending.delivered_ms), pending.deliveries]
+    stream.set_pending(group, Pending(entry.id, consumer, stamp_ms_of(db), pending.deliveries + 1))
+    return [*entry_reply(entry), max(0, now_ms_of(db) - pending.delivered_ms), pending.deliveries]
 
 
 def _deliver(
@@ -234,7 +239,7 @@ def _deliver(
     for entry in entries:
         group = _advance(stream, group, entry.id, first)
         if not acknowledged:
-            stream.set_pending(group, Pending(entry.id, consumer, now_ms_of(db), 1))
+            stream.set_pending(group, Pending(entry.id, consumer, stamp_ms_of(db), 1))
     stream.set_group(group)
 
 
@@ -255,7 +260,7 @@ def _history(
         if entry is None:
             replies.append(meter.add([format_id(pending.id), NULL_ARRAY]))
         else:
-            stream.set_pending(group, Pending(entry.id, consumer, now_ms_of(db), pending.deliveries + 1))
+            stream.set_pending(group, Pending(entry.id, consumer, stamp_ms_of(db), pending.deliveries + 1))
             replies.append(meter.add(entry_reply(entry)))
     return replies
 
@@ -314,7 +319,7 @@ def xpending(db: Db, args: list[bytes], ctx: Context) -> Reply:
     found = (
         [format_id(each.id), each.consumer, -1 if each.is_free else max(0, now_ms - each.delivered_ms), each.deliveries]
         for each in pending
-        if now_ms - each.delivered_ms >= idle_ms
+        if idle_ms <= 0 or now_ms - each.delivered_ms >= idle_ms
     )
     return list(islice(found, count))
 

@@ -54,13 +54,12 @@ class Options:
     def at_ms(self, name: str, db: Db) -> int:
         """Returns the expiry time in ms that EX, PX, EXAT or PXAT requests, or NO_EXPIRY if none was given.
 
-        The result is on the shard's expiry clock, `db.now_ms`, which is `db.ahead_ms` ahead of Unix time. `name` is the
-        command's name, for error messages.
+        The result is in shard time. `name` is the command's name, for error messages.
         """
         if self.expire_kind not in EXPIRE_OPTIONS:
             return NO_EXPIRY
         unit_ms, relative = EXPIRE_OPTIONS[self.expire_kind]
-        return expire_at(name, self.expire_text, unit_ms, db.now_ms if relative else db.ahead_ms)
+        return expire_at(name, self.expire_text, unit_ms, db.ttl_base_ms if relative else db.ahead_ms)
 
     @classmethod
     def parse(cls, args: Sequence[bytes], known: AbstractSet[bytes]) -> Options:
@@ -175,7 +174,7 @@ def setnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key seconds:integer value",
 )
 def setex(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    db.set_string(args[1], args[3], expire_at("setex", args[2], 1000, db.now_ms))
+    db.set_string(args[1], args[3], expire_at("setex", args[2], 1000, db.ttl_base_ms))
     _notify_set(db, args[1], expires=True)
     return OK
 
@@ -190,7 +189,7 @@ def setex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key milliseconds:integer value",
 )
 def psetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    db.set_string(args[1], args[3], expire_at("psetex", args[2], 1, db.now_ms))
+    db.set_string(args[1], args[3], expire_at("psetex", args[2], 1, db.ttl_base_ms))
     _notify_set(db, args[1], expires=True)
     return OK
 

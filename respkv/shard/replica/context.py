@@ -24,6 +24,7 @@ class ReplicaContext:
         send: sends a message to a node, and returns False if it was dropped.
         fatal: stops the node immediately.
         unix_ms: returns the time of day, by which keys expire. None reads the clock's wall time.
+        pending_jump_ms: that of `TimeOfDay`.
         snapshot_limit: the rate limit of all snapshot transfers together.
         fetch_pool: waits for cold reads. Without one, they block.
     """
@@ -37,5 +38,6 @@ class ReplicaContext:
     fatal: Callable[[BaseException], None]
     pace: BatchPacer | None = None
     unix_ms: Callable[[], int] | None = None
+    pending_jump_ms: Callable[[], int] = lambda: 0
     snapshot_limit: RateLimit | None = None
     fetch_pool: FetchPool | None = None

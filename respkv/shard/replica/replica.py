@@ -95,7 +95,7 @@ class Replica:
         # Each step uses the components of the earlier ones.
         configuration = self._open_store(context, epoch, invitation)
         self.indexing = IndexingTask(handle, context.worker, hooks.announce_stall, context.fatal)
-        machine = Machine(self.engine, context.unix_ms, self._clock, self._machine_settings(hooks))
+        machine = Machine(self.engine, context.unix_ms, self._clock, self._machine_settings(context, hooks))
         self._build_raft(context, configuration)
         self._build_maintenance(context, hooks, machine)
         self._attach(context, hooks, machine)
@@ -247,7 +247,7 @@ class Replica:
             is_only_replica=is_only_replica,
         )
 
-    def _machine_settings(self, hooks: ServerHooks) -> MachineSettings:
+    def _machine_settings(self, context: ReplicaContext, hooks: ServerHooks) -> MachineSettings:
         handle = self.handle
         return MachineSettings(
             shard=self.shard.id,
@@ -262,6 +262,7 @@ class Replica:
             cross_shard=hooks.cross_shard,
             may_split_slots=hooks.may_split_slots,
             require_version=hooks.require_version,
+            pending_jump_ms=context.pending_jump_ms,
         )
 
     def _make_group(self, configuration: Indexed) -> Group:

@@ -10,6 +10,9 @@ would stop the shard's time for an hour, and no key would expire. So the leader 
 While the log's time is ahead, it runs slower by the fraction `SLEW` until the time of day catches up. So `SET key value
 PX 1000` expires after one second, or 1 % later, whatever the wall clocks show. Unix times in commands and replies are
 shifted by the difference between the two clocks (`ShardTime.ahead_ms`).
+
+A pending jump of the wall clocks expires nothing, because it may be undone. But commands already use the corrected
+time (`ShardTime.for_commands`), or a TTL that they set would be shortened when the jump is accepted.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
 
 SLEW: Final = 0.01
+_SLEW_PAUSE_S: Final = 10.0
 _DUE_WORK_MAX: Final = 64  # keys, and steps of the search for them
 
 
@@ -51,6 +55,10 @@ def _few_due(deadlines: ExpiryIndex, buckets: range, at_ms: int) -> set[bytes] |
     return due
 
 
+def _whole_seconds(duration_ms: int) -> int:
+    return (duration_ms + 500) // 1000 * 1000
+
+
 class ShardTime:
     """The clock of the shard whose storage engine is `engine`. `unix_ms` returns the time of day in milliseconds."""
 
@@ -61,6 +69,7 @@ class ShardTime:
         self._polled_at = clock.now()
         self._logged_ms = float(engine.clock_ms)  # the log's time at the last poll
         self._is_ahead = False
+        self._slews_from = self._polled_at
 
     def for_engine(self, engine: Statistics) -> ShardTime:
         """Returns a clock that continues this one for the storage engine that replaces the current one."""
@@ -89,7 +98,22 @@ class ShardTime:
 
     def ahead_ms(self) -> int:
         """Returns how far the shard's time is ahead of the time of day, rounded to whole seconds. Normally 0."""
-        return (self.now_ms() - self._unix_ms() + 500) // 1000 * 1000 if self._is_ahead else 0
+        return _whole_seconds(self.exact_ahead_ms()) if self._is_ahead else 0
+
+    def exact_ahead_ms(self) -> int:
+        return self.now_ms() - self._unix_ms() if self._is_ahead else 0
+
+    def for_commands(self, pending_jump_ms: int) -> tuple[int, int]:
+        """Returns `Db.ahead_ms` and `Db.corrected_ms`."""
+        if not pending_jump_ms:
+            return self.ahead_ms(), 0
+        corrected_ms = self._unix_ms() + pending_jump_ms
+        return _whole_seconds(max(0, self.now_ms() - corrected_ms)), corrected_ms
+
+    def pause_slew(self) -> None:
+        """Keeps the difference from the time of day constant for the next few seconds."""
+        self.poll()
+        self._slews_from = self._polled_at + _SLEW_PAUSE_S
 
     def poll(self) -> None:
         """Advances the log's time and compares it with the time of day. Call it every few tens of milliseconds."""
@@ -100,7 +124,7 @@ class ShardTime:
 
     @property
     def _rate(self) -> float:
-        return 1 - SLEW if self._is_ahead else 1.0
+        return 1 - SLEW if self._is_ahead and self._polled_at >= self._slews_from else 1.0
 
     def _passed_ms(self, now: float) -> int:
         return int(self._logged_ms + (now - self._polled_at) * 1000 * self._rate)

@@ -50,6 +50,8 @@ class MachineSettings:
     """
     require_version: Callable[[int, str], None]
     """Raises RespError unless the cluster version is at least the given one, which the named feature needs."""
+    pending_jump_ms: Callable[[], int] = lambda: 0
+    """That of `TimeOfDay`."""
     slow_s: float = math.inf
     """Commands that take at least this long are reported for the slow log."""
     busy_s: float = 0.0

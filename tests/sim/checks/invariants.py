@@ -243,8 +243,9 @@ class InvariantChecker:
         if not was_discarded and now_ms - then_ms < (clock_s - then_s) * 1000 * SLOWEST - STEP_MS:
             raise Broken(f"the time of a shard advanced by {now_ms - then_ms} ms in {clock_s - then_s:.3f} s")
         right_ms = (self._world.now + UNIX_S) * 1000
-        if self._world.parameters.one_wrong_clock and now_ms > right_ms + AHEAD_MS:
-            raise Broken(f"the time of a shard is {now_ms - right_ms:.0f} ms ahead of all clocks but one")
+        ahead_ms = max(now_ms, machine.db.corrected_ms) - right_ms
+        if self._world.parameters.one_wrong_clock and ahead_ms > AHEAD_MS:
+            raise Broken(f"the time of a shard is {ahead_ms:.0f} ms ahead of all clocks but one")
 
     def _is_applied(self, machine: Machine) -> bool:
         """Returns whether the machine's replica has no entry in flight."""

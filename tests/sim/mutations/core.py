@@ -8,6 +8,7 @@ from weakref import WeakKeyDictionary
 from respkv import errors
 from respkv.cluster.timeofday import TimeOfDay
 from respkv.keyspace.db import Db
+from respkv.node.core import NodeCore
 from respkv.node.identity.claims import Claim, State
 from respkv.node.identity.vetting import Vetting
 from respkv.raft import group as group_module
@@ -310,6 +311,16 @@ def time_waits_for_clocks(replace: Replace) -> None:
 @mutation("a leader trusts only its own wall clock")
 def one_clock_is_believed(replace: Replace) -> None:
     replace(TimeOfDay, "on_peer_time", lambda self, peer, unix_ms: None)
+
+
+@mutation("a TTL counts from the shard's time, although that is about to jump")
+def ttl_ignores_pending_jump(replace: Replace) -> None:
+    replace(TimeOfDay, "pending_jump_ms", lambda self: 0)
+
+
+@mutation("a node tells its peers of a jump of its clock only with the next ping")
+def jump_not_announced(replace: Replace) -> None:
+    replace(NodeCore, "_announce_time", lambda self: None)
 
 
 # --- journal and storage engine ---
