@@ -22,6 +22,7 @@ from itertools import compress, islice
 from typing import Final
 
 from respkv.keyspace.collections.data_types import DATA_TYPES
+from respkv.keyspace.collections.shifting import shifted_row
 from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.slots import CopyAttempt, slot_set
 from respkv.keyspace.system import (
@@ -53,7 +54,8 @@ PASSES_MAX: Final = 10
 class SlotCopy:
     """One copy attempt of `slots` from `engine`. The caller passes every entry that is applied to `note`.
 
-    `announce_stall` is called one part before a read that may block the event loop.
+    `announce_stall` is called one part before a read that may block the event loop. `shift_ms` is added to every
+    expiry.
 
     Attributes:
         parts: the number of parts that the target has acknowledged.
@@ -70,7 +72,9 @@ class SlotCopy:
         slots: frozenset[int],
         announce_stall: Callable[[], None],
         is_lost: Callable[[bytes], bool],
+        shift_ms: int = 0,
     ) -> None:
+        self.shift_ms = shift_ms
         self.attempt = attempt
         self.slots = slots
         self.parts = self.copied_keys = self.copied_bytes = self.staged_keys = 0
@@ -175,7 +179,11 @@ class SlotCopy:
         without_waiting(self._engine.fetcher, self._fill, part, rows_max)
         if not self.is_scanning and (not self.has_backlog or self._passes >= PASSES_MAX):
             self.is_ready = True
+        part.rows, part.shift_ms = self._shifted(part.rows), self.shift_ms
         return part
+
+    def _shifted(self, rows: list[Row]) -> list[Row]:
+        return [shifted_row(row, self.shift_ms) for row in rows] if self.shift_ms else rows
 
     def _fill(self, part: Stage, rows_max: int) -> None:
         if self._large is not None:
@@ -238,7 +246,7 @@ class SlotCopy:
             without_waiting(self._engine.fetcher, rest._read_queue, rows, FINAL_ROWS, until_bytes, FINAL_BYTES)
         except ColdRead:
             return None
-        return None if rest.has_changes else self._unacknowledged + rows
+        return None if rest.has_changes else self._shifted(self._unacknowledged + rows)
 
     def _refill(self) -> None:
         """Queues the keys of the next scan step or, if no scan is left, begins the next pass."""

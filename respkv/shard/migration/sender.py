@@ -4,6 +4,8 @@ One request is in flight at a time. While there is a backlog, each acknowledgmen
 advances at the target's commit rate, and clients of both shards are served between two parts. Otherwise a part is sent
 per tick. A request that fails is sent again unchanged, which is safe whether or not it was applied.
 
+If the target's clock differs from the source's, it refuses the part, and the next attempt converts the expiries.
+
 Only the scan is throttled. The passes over the changed keys must outpace the clients' writes. Reading a part and
 writing it are throttled separately, so that no client waits for both on a node that leads both shards.
 """
@@ -63,6 +65,7 @@ class Sender:
         self._problem = ""  # why the last request failed, or none can be sent
         self._restarts = self._copied_keys_max = 0  # of the attempts that have failed
         self._restart_reason = ""
+        self._shift_ms = 0  # for the next attempt
         self._machine = machine
         self._slots = slots
         self._target = target
@@ -114,9 +117,8 @@ class Sender:
         copy = self.copy
         if copy is None or not self._is_current(copy):
             self.close()
-            copy = SlotCopy(
-                self._machine.engine, self._new_attempt(), self._slots, self._announce_stall, self._repair.keys.is_lost
-            )
+            engine, is_lost = self._machine.engine, self._repair.keys.is_lost
+            copy = SlotCopy(engine, self._new_attempt(), self._slots, self._announce_stall, is_lost, self._shift_ms)
             self.copy = self._machine.migration.copy = copy
             self._definitions, self._has_staged_all = None, False
             self._request, self._is_in_flight = request_args(Import(copy.attempt, self._slots)), False
@@ -152,7 +154,7 @@ class Sender:
             if copy.is_scanning:
                 rows_max = self._throttle.request_keys(rows_max)
             try:
-                self._request = request_args(self._with_definitions(copy.next_part(rows_max)))
+                self._request = request_args(self._completed(copy.next_part(rows_max)))
             except ColdRead as cold:
                 cold.fetch.then(partial(self._build_and_submit, copy, target))
                 return
@@ -173,7 +175,11 @@ class Sender:
     def _has_unsent_definitions(self) -> bool:
         return self._is_target_new and self._definitions != list(self._machine.indexes.indexers)
 
-    def _with_definitions(self, part: Stage) -> Stage:
+    def _completed(self, part: Stage) -> Stage:
+        """Adds the state of the clock and, if the target may lack them, the index definitions."""
+        part.ahead_ms = self._machine.time.exact_ahead_ms() + part.shift_ms
+        if part.shift_ms:
+            self._machine.time.pause_slew()
         if part.purge is not None:  # a flush of the target deletes them too
             self._definitions = None
         elif self._has_unsent_definitions:
@@ -188,6 +194,9 @@ class Sender:
         self._is_in_flight, self._problem = False, ""
         if isinstance(reply, RespError):
             self._on_error(reply)
+        elif isinstance(reply, bytes):
+            self._shift_ms = int(reply) - self._machine.time.exact_ahead_ms()
+            self._restart(copy, "the difference between the shards' clocks has changed")
         elif reply == ACCEPTED and copy.is_purging:
             self._restart(copy, "a database was flushed, and the target shard's leader runs an earlier release")
         elif reply == ACCEPTED or isinstance(reply, list):

@@ -61,6 +61,10 @@ class Stage(_Struct):
 
     `definitions` has the stored key and value of all index definitions, if the target owns no slots and may lack them.
     It can then index the keys as they arrive. Releases up to 0.4 ignore them.
+
+    The source has added `shift_ms` to the expiries in `rows`, so that they suit a clock that is `ahead_ms` ahead of the
+    time of day. If the target's is not, it writes nothing, and replies with its own `ahead_ms` as a decimal string.
+    Releases up to 0.8 neither send nor check these fields.
     """
 
     attempt: CopyAttempt
@@ -69,6 +73,8 @@ class Stage(_Struct):
     chunk: Chunk | None = None
     purge: Purge | None = None
     definitions: dict[bytes, bytes] | None = None
+    shift_ms: int = 0
+    ahead_ms: int | None = None
 
 
 class Import(_Struct):
@@ -112,7 +118,8 @@ class Acquire(_Struct):
         rows: everything that those parts lack.
         code: the stored key and value of each of the source's scripts, function libraries, index definitions and
             aliases.
-        clock_ms, ahead_ms: the source's clock, and how far it is ahead of the time of day.
+        clock_ms, ahead_ms: the source's clock plus `shift_ms`, and how far that is ahead of the time of day.
+        shift_ms: as in `Stage`.
     """
 
     attempt: CopyAttempt
@@ -122,6 +129,7 @@ class Acquire(_Struct):
     code: dict[bytes, bytes]
     clock_ms: int
     ahead_ms: int
+    shift_ms: int = 0
 
 
 class AdoptEpoch(_Struct):

@@ -45,6 +45,7 @@ from respkv.shard.protocol.migration import (
     encode_request,
     not_caught_up,
 )
+from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.scripts import Scripts
 from respkv.shard.state.settings import MachineSettings
 from respkv.storage.engine import Row
@@ -53,7 +54,7 @@ from respkv.storage.record import TOMBSTONE, Columns, make_record
 log = structlog.get_logger()
 
 CLOCK_SKEW_MS_MAX: Final = 1000
-"""A handover waits while it would make keys expire earlier by more than this."""
+"""A migration makes no key expire earlier by more than this."""
 
 
 class OutgoingCopy(Protocol):
@@ -62,6 +63,7 @@ class OutgoingCopy(Protocol):
     attempt: CopyAttempt
     slots: frozenset[int]
     parts: int
+    shift_ms: int
 
     def note(self, columns: Columns) -> None:
         """Takes the records of an entry that was just applied."""
@@ -140,11 +142,12 @@ class MigrationOps:
         copy: the attempt that this node runs as the source's leader, if any.
     """
 
-    def __init__(self, db: Db, scripts: Scripts, settings: MachineSettings) -> None:
+    def __init__(self, db: Db, scripts: Scripts, settings: MachineSettings, time: ShardTime) -> None:
         self.copy: OutgoingCopy | None = None
         self._db = db
         self._scripts = scripts
         self._settings = settings
+        self._time = time
         self._chunks: list[bytes] = []
         self._chunks_of: tuple[CopyAttempt, int] | None = None  # the attempt, and the part with the first chunk
 
@@ -214,6 +217,10 @@ class MigrationOps:
             return REFUSED
         if _is_duplicate(record, part.number):  # how far its purge got is unknown, so the next part repeats it
             return _stage_reply(record, part, PURGED if part.purge is None else part.purge.bucket)
+        if part.ahead_ms is not None and abs(self._time.exact_ahead_ms() - part.ahead_ms) > CLOCK_SKEW_MS_MAX:
+            return b"%d" % self._time.exact_ahead_ms()
+        if part.shift_ms:
+            self._time.pause_slew()
         restriction = self._settings.restriction()
         if restriction is not None and restriction.least <= Growth.ADDS and (part.rows or part.chunk):
             return RespError(restriction.error.text)
@@ -285,7 +292,10 @@ class MigrationOps:
     def _check_clocks(self, request: Acquire) -> None:
         """Raises `Ended` if the moved keys, or the target's own, would expire early on the later of the two clocks."""
         db = self._db
-        if (skew_ms := db.ahead_ms - request.ahead_ms) > CLOCK_SKEW_MS_MAX:
+        skew_ms = self._time.exact_ahead_ms() - request.ahead_ms
+        if request.shift_ms:  # it is wrong if the two leaders are at different stages of following a jump
+            skew_ms = max(skew_ms, db.ttl_base_ms - request.clock_ms)
+        if skew_ms > CLOCK_SKEW_MS_MAX:
             raise _abort(f"the target shard's clock is {skew_ms} ms ahead of the source's; wait until they agree")
         if (skew_ms := request.clock_ms - db.now_ms) > CLOCK_SKEW_MS_MAX and any(
             db.database(number).keys.estimate_count() for number in range(DATABASES_MAX)
@@ -321,7 +331,8 @@ class MigrationOps:
         parts, rows = copy.parts, copy.final_rows()
         if rows is None:
             raise Ended(not_caught_up())
-        acquire = Acquire(copy.attempt, request.epoch, parts, rows, code, db.now_ms, db.ahead_ms)
+        clock_ms, ahead_ms = db.now_ms + copy.shift_ms, self._time.exact_ahead_ms() + copy.shift_ms
+        acquire = Acquire(copy.attempt, request.epoch, parts, rows, code, clock_ms, ahead_ms, copy.shift_ms)
         record = record.with_dropping(request.slots)
         db.set_slot_record(replace(record, epoch=request.epoch, handed_over=request.migration))
         return encode_request(acquire)

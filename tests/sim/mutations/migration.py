@@ -29,6 +29,7 @@ from respkv.shard.protocol.migration import PURGED
 from respkv.shard.protocol.operations import system_op
 from respkv.shard.state import migration as ops
 from respkv.shard.state import watches
+from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.machine import Machine
 from tests.sim.mutations.planting import Replace, mutation, wrap
@@ -173,6 +174,16 @@ def reads_during_handover(replace: Replace) -> None:
 @mutation("rule 13: the target's clock stays behind the source's")
 def target_clock_not_advanced(replace: Replace) -> None:
     replace(Machine, "_advance_clock", lambda _self: None)
+
+
+@mutation("rule 21: the expiries are copied unchanged to a shard whose clock differs")
+def expiries_not_converted(replace: Replace) -> None:
+    replace(SlotCopy, "_shifted", lambda _self, rows: rows)
+
+
+@mutation("rule 21: the difference between the clocks changes during a copy that converts expiries")
+def slew_during_conversion(replace: Replace) -> None:
+    replace(ShardTime, "pause_slew", lambda _self: None)
 
 
 @mutation("rule 10: shard 0 proposes writes while its handover is in flight")
