@@ -69,6 +69,8 @@ class Cursor(msgspec.Struct, kw_only=True, omit_defaults=True):
         index, term, checksum: those of the last entry. The checksum is unknown if it was not read from the log.
         written: the index and checksum of the last entry with a timestamp, which other entries share with a copy's.
         time_us: every later entry has a later archive time.
+        ahead_ms: how far the shard's time was ahead when its log was last read to the end. Releases up to 0.8
+            omit it.
         owns_slots: false while the shard is being added or removed.
         intent: the round of the shard's latest intent.
         undecided: the archive times of its intents for which no decision has been archived, by round, oldest first.
@@ -80,6 +82,7 @@ class Cursor(msgspec.Struct, kw_only=True, omit_defaults=True):
     checksum: int | None = None
     written: tuple[int, int] | None = None
     time_us: int
+    ahead_ms: int = 0
     owns_slots: bool = True
     intent: int | None = None
     undecided: dict[int, int] = {}

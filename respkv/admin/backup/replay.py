@@ -15,6 +15,7 @@ from respkv.admin.backup.lost_keys import LostKeys
 from respkv.admin.backup.moments import ShardState
 from respkv.admin.backup.objects import Archive, BadObject, Block, LogEntry, LogHeader, inflate
 from respkv.admin.backup.points import Point
+from respkv.admin.transfer.dumping import ahead_ms_at
 from respkv.admin.transfer.export.verification import open_copy, unpack, verify_files, verify_stream
 from respkv.keyspace.slots import load_slot_record
 from respkv.keyspace.system import CLUSTER_MAP, INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY, decision_key, system_key
@@ -87,6 +88,7 @@ class Replay:
         self._logs = period.logs_for(base, time_us)
         self._previous_log = next((log for log in period.log_objects if log.last + 1 == self._logs[0].first), None)
         self._needed: dict[int, int] = {}  # by shard, the index after which the fetched log begins, if that is known
+        self._reported_ahead_ms: dict[int, int] = {}  # by shard, from the last log object that was fetched
         self.total = base.contents.stored_bytes + 2 * sum(log.size for log in self._logs)
 
     def fetch(self, *, is_thorough: bool = True) -> None:
@@ -107,6 +109,10 @@ class Replay:
                     file.writelines((len(block.data).to_bytes(_LENGTH_BYTES), block.data))
             self._advance(log.size)
 
+    def ahead_ms(self, shard: int, engine: Engine) -> int:
+        """Returns how far the time of a yielded shard was ahead at the point. Its expiries are later by that much."""
+        return ahead_ms_at(self.point.time_us // 1000, engine.clock_ms, self._reported_ahead_ms.get(shard, 0))
+
     def _fetch_files(self, shard: int, *, is_thorough: bool) -> None:
         path, copy = self._directory / str(shard), self._base.contents.shards[shard]
         path.mkdir()
@@ -119,13 +125,14 @@ class Replay:
         if log.last < self._next_log:
             return []
         try:
-            blocks = self._archive.read_log(log.name)[1]
+            header, blocks = self._archive.read_log(log.name)
         except Missing:
             merged = Listing.of(self._archive).log_with(log.timeline, log.first)
             if merged is None or merged.name == log.name:
                 raise BadObject(log.name, "is missing") from None
             return self._blocks_of(merged)
         self._next_log = log.last + 1
+        self._reported_ahead_ms |= {shard: cursor.ahead_ms for shard, cursor in header.cursors.items()}
         return blocks
 
     def _log_path(self, shard: int) -> Path:

@@ -24,6 +24,7 @@ from respkv.admin.transfer.files import Output, Writer
 from respkv.admin.transfer.users import AUX_FIELD
 from respkv.commands.core.glob import key_matcher
 from respkv.keyspace.collections.hashes import HashValue
+from respkv.keyspace.collections.shifting import shifted_ms
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb.values import EXPIRING_HASH
 from respkv.keyspace.system import USERS
@@ -93,11 +94,12 @@ class Restore:
 
         writer = None
         with blaming_base_copy(), closing(self._shards(advance)) as shards:
-            for _, engine in shards:
+            for engine, ahead_ms in shards:
                 machine = Machine(engine)
+                machine.db.ahead_ms = ahead_ms
                 writer = writer or self._begin(output, machine)
                 share = self._total / len(self._point.period.base_for(self._point.time_us).contents.shards)
-                keys = self._keys(machine.db, max(self._point.time_us // 1000, engine.clock_ms))
+                keys = self._keys(machine.db, max(self._point.time_us // 1000, engine.clock_ms - ahead_ms))
                 self._contents.key_count += write_keys(
                     writer, machine.db, keys, self._warn, advance, share / max(1, len(engine))
                 )
@@ -105,12 +107,14 @@ class Restore:
         writer.close()
         return self._contents
 
-    def _shards(self, advance: Callable[[float], None]) -> Generator[tuple[int, Engine]]:
+    def _shards(self, advance: Callable[[float], None]) -> Generator[tuple[Engine, int]]:
+        """Yields each shard's data, and how far its time is ahead."""
+
         def on_attempt(replay: Replay) -> None:
             self._point, self._done, self._total = replay.point, 0, replay.total
 
         with fetched(self._catalog, self._point, self._warn, advance, on_attempt) as replay:
-            yield from replay.shards()
+            yield from ((engine, replay.ahead_ms(shard, engine)) for shard, engine in replay.shards())
 
     def _begin(self, output: Output, first_shard: Machine) -> Writer:
         if self._scope.with_users:
@@ -126,7 +130,8 @@ class Restore:
 
     def _keys(self, db: Db, point_ms: int) -> Iterator[tuple[int, bytes, int, bytes]]:
         only, matches = self._scope.database, key_matcher(self._scope.pattern or b"*")
-        for key in live_keys(db, point_ms, lambda database, name: only in (None, database) and bool(matches(name))):
+        now_ms = point_ms + db.ahead_ms
+        for key in live_keys(db, now_ms, lambda database, name: only in (None, database) and bool(matches(name))):
             database, name, expire_ms, payload = key
             if name in OWN_KEYS:  # the cluster was itself the target of a restore
                 continue
@@ -140,11 +145,11 @@ class Restore:
 
 
 def _last_field_expiry_ms(db: Db, name: bytes) -> int:
-    """Returns the time at which a hash loses its last field, or 0 if a field has no expiry."""
+    """Returns the Unix time at which a hash loses its last field, or 0 if a field has no expiry."""
     value = db.collection(HashValue, name)
     assert value is not None
     times = [at_ms for _, at_ms in value.expiries()]
-    return max(times) if len(times) == len(value) else 0
+    return shifted_ms(max(times), -db.ahead_ms) if len(times) == len(value) else 0
 
 
 def _users_of(db: Db) -> bytes:

@@ -95,7 +95,8 @@ class _Shard:
 def first_header(snapshots: dict[int, SnapshotInfo]) -> LogHeader:
     """Returns the state from which a timeline begins, given a cut."""
     cursors = {
-        shard: Cursor(index=info.index, term=info.term, time_us=1000 * info.now_ms) for shard, info in snapshots.items()
+        shard: Cursor(index=info.index, term=info.term, time_us=1000 * info.now_ms, ahead_ms=info.ahead_ms)
+        for shard, info in snapshots.items()
     }
     return LogHeader(history=snapshots[COORDINATOR_SHARD].history, until_us=0, cursors=cursors)
 
@@ -177,6 +178,7 @@ class Sequencer:
             if page.now_ms < shard.now_ms - STEP_BACK_MS_MAX:
                 raise Gap(f"the clock of shard {number} has gone back by {(shard.now_ms - page.now_ms) // 1000} s")
             shard.now_ms, shard.complete_us = page.now_ms, 1000 * page.now_ms
+            shard.cursor.ahead_ms = page.ahead_ms
         while sum(self._release(each) for each in self.shards):
             pass
         # What an entry depends on was committed before it, so a later read to the end of that log must find it.

@@ -19,6 +19,7 @@ from respkv.admin.transfer.splitting import ADDING, Command, expiring_fields, in
 from respkv.keyspace.collections.applied import Applied
 from respkv.keyspace.collections.document_pages import APPEND, PUT, REMOVE
 from respkv.keyspace.collections.lists import ListValue
+from respkv.keyspace.collections.shifting import shifted_ms
 from respkv.keyspace.collections.tree import Root, TreeNode
 from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.hyperloglog import DENSE_BYTES, HEADER_BYTES
@@ -36,11 +37,17 @@ _decode_raw: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
 class Side(NamedTuple):
-    """A collection before or after an update. `compared` has the keys of the pages to compare; None stands for all."""
+    """A collection before or after an update.
+
+    Attributes:
+        compared: the keys of the pages to compare; None stands for all.
+        ahead_ms: how far its expiries are ahead of Unix time.
+    """
 
     reader: Applied
     value: Collection
     compared: Container[bytes] | None
+    ahead_ms: int = 0
 
     def parts(self, order: int = 0) -> Iterator[Any]:
         """Yields the compared leaf pages of a tree in order, and the item count in place of each other subtree."""
@@ -80,7 +87,8 @@ def mapping_edit(name: bytes, before: Side | None, after: Side, logged: dict[byt
         rows = zip(changed) if kind == SET else zip(changed.values(), changed, strict=True)
     yield from in_batches((ADDING[kind], name), rows)
     yield from in_batches((_REMOVING[kind], name), zip(removed))
-    yield from expiring_fields(name, {field: at_ms for field, at_ms in expiries.items() if field in changed})
+    sent = {field: shifted_ms(at_ms, -after.ahead_ms) for field, at_ms in expiries.items() if field in changed}
+    yield from expiring_fields(name, sent)
 
 
 def _fields(side: Side | None) -> tuple[dict[bytes, Any], dict[bytes, int]]:

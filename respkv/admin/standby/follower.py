@@ -206,7 +206,7 @@ class ArchiveFollower:
         if self._difference and not copies:
             log.error("standby_differs", problem=self._difference)
         with fetched(self._catalog, point, _warn, lambda _amount: self._beat()) as replay, ExitStack() as cleanup:
-            self._mirror = Mirror(replay, self._scope, cleanup)
+            self._mirror = Mirror(replay, self._scope, cleanup, {} if copies else self._position.ahead_ms)
             self._check = StandbyCheck(
                 self._standby,
                 self._nodes,
@@ -300,6 +300,8 @@ class ArchiveFollower:
                 self._end_update()
                 raise
             if found is not None:
+                for shard, cursor in found[0].cursors.items():
+                    self._mirror.note_ahead(shard, cursor.ahead_ms)
                 for moment in moments.add(*found):
                     self._until_us = max(self._until_us, moment.time_us)
                     if self._mirror.update.ends_before(moment):
@@ -340,8 +342,9 @@ class ArchiveFollower:
                 unedited |= error.keys
 
     def _try_sending(self, writes: Iterator[Write]) -> None:
-        complete = replace(self._position, time_us=self._until_us, is_resyncing=False)
-        partial = replace(self._position, partial_us=max(self._until_us, self._position.partial_us))
+        position = replace(self._position, ahead_ms=dict(self._mirror.highest_ahead_ms))
+        complete = replace(position, time_us=self._until_us, is_resyncing=False)
+        partial = replace(position, partial_us=max(self._until_us, position.partial_us))
         rest: Iterator[Packed] = map(Packed.of, writes)
         first, fits = _take(rest, ATOMIC if self._position.time_us else PART)
         try:

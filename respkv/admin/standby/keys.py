@@ -42,9 +42,9 @@ class StandbyKeys:
         if self._mirror.scope.pattern is not None:
             return "inconclusive"
         has_shortfall = False
-        sizes, engines = self._sizes(self._mirror.databases), self._mirror.engines.values()
+        sizes, engines = self._sizes(self._mirror.databases), self._mirror.engines
         for database in self._mirror.databases:
-            shortfall = sum(_count_owned(engine, database) for engine in engines) - sizes.get(database, 0)
+            shortfall = sum(_count_owned(engine, database) for engine in engines.values()) - sizes.get(database, 0)
             if shortfall < 0 or (shortfall and shortfall > sum(self._count_due(each, database) for each in engines)):
                 return "different"
             has_shortfall |= shortfall > 0
@@ -60,11 +60,14 @@ class StandbyKeys:
         rows = zip(numbers, replies[:-1:3], replies[1::3], replies[2::3], strict=True)
         return {number: size - own for number, selected, size, own in rows if selected == b"OK"}
 
-    def _count_due(self, engine: Engine, database: int) -> int:
+    def _count_due(self, shard: int, database: int) -> int:
         """Returns an upper bound for the number of keys that have expired at the standby."""
-        due_ms = self._nodes.latest_ms() + _EXPIRY_MARGIN_MS
+        engine, due_ms = self._mirror.engines[shard], self._due_ms(shard)
         ranges = buckets_of(database), _TIMERS
         return sum(len(keys) for buckets in ranges for keys in engine.deadlines.due_in(buckets, due_ms))
+
+    def _due_ms(self, shard: int) -> int:
+        return self._mirror.latest_expired_ms(shard, self._nodes.latest_ms() + _EXPIRY_MARGIN_MS)
 
     def surplus(self, databases: Iterable[int]) -> Batches:
         """Yields the selected keys of the standby that the mirror lacks."""
@@ -107,7 +110,7 @@ class StandbyKeys:
 
     def _required(self, shard: int, keys: list[bytes]) -> list[bytes]:
         """Returns the names of those stored `keys` that the standby must have now."""
-        engine, due_ms = self._mirror.engines[shard], self._nodes.latest_ms() + _EXPIRY_MARGIN_MS
+        engine, due_ms = self._mirror.engines[shard], self._due_ms(shard)
         keys = self._mirror.owned(shard, keys)
         keys = [key for key in keys if not 0 < (engine.expiry(key) or 0) <= due_ms]
         if engine.bucket_size(TIMERS_BUCKET):  # a hash vanishes with its last field

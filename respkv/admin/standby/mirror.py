@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -122,9 +122,15 @@ class Mirror:
 
     Attributes:
         update: what has changed in `scope`; the caller replaces it to begin the next update.
+        ahead_ms: by shard, how far its time is ahead. That is subtracted from the expiries that the standby gets.
+        highest_ahead_ms: `StandbyPosition.ahead_ms`. The constructor takes its value so far.
     """
 
-    def __init__(self, replay: Replay, scope: RestoreScope, cleanup: ExitStack) -> None:
+    def __init__(
+        self, replay: Replay, scope: RestoreScope, cleanup: ExitStack, highest_ahead_ms: Mapping[int, int] | None = None
+    ) -> None:
+        self.ahead_ms = defaultdict[int, int](int)
+        self.highest_ahead_ms = dict(highest_ahead_ms or {})
         self.engines: dict[int, Engine] = {}
         self.update = Update()
         self.databases = range(DATABASES_MAX) if scope.database is None else (scope.database,)
@@ -140,6 +146,21 @@ class Mirror:
         self._synced_bytes: dict[int, int] = {}
         for shard, engine in replay.open_shards():
             self._add(shard, engine)
+            self.note_ahead(shard, replay.ahead_ms(shard, engine))
+
+    def note_ahead(self, shard: int, ahead_ms: int) -> None:
+        self.ahead_ms[shard] = ahead_ms
+        if ahead_ms > self.highest_ahead_ms.get(shard, 0):
+            self.highest_ahead_ms[shard] = ahead_ms
+
+    def latest_expired_ms(self, shard: int, unix_ms: int) -> int:
+        """Returns the latest expiry in the shard's time that may have passed at the standby by `unix_ms`.
+
+        A shard that is ahead runs slow, so the expiries that were sent earlier come sooner than its own. Their keys
+        may have moved to another shard since.
+        """
+        lost_ms = max((ms - self.ahead_ms[each] for each, ms in self.highest_ahead_ms.items()), default=0)
+        return unix_ms + self.ahead_ms[shard] + lost_ms
 
     def _add(self, shard: int, engine: Engine) -> None:
         self.engines[shard] = self._cleanup.enter_context(closing(engine))

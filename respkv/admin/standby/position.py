@@ -32,6 +32,7 @@ class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
             a part of a missing value, which no check notices.
         is_checked: see `StandbyConnection`.
         is_resyncing: a resynchronization has begun, and the next archive follower must complete it.
+        ahead_ms: by shard, the most that its time has been ahead since the last copy began, unless that is 0.
         nonce: makes each stored position unique, so that its writer can tell whether its transaction was applied.
     """
 
@@ -48,6 +49,7 @@ class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
     archive_id: str
     timeline: int
     scope: RestoreScope
+    ahead_ms: dict[int, int] = {}
     nonce: str = ""
 
     @property

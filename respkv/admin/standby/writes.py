@@ -21,6 +21,7 @@ from respkv.admin.transfer.target.pieces import restoring
 from respkv.errors import KnownError
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.applied import Applied
+from respkv.keyspace.collections.shifting import shifted_ms
 from respkv.keyspace.collections.tree import Root
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import alias_key, client_key, index_key, library_key
@@ -84,9 +85,9 @@ def flushdb(database: int) -> Iterator[Write]:
 def all_writes(mirror: Mirror, now_ms: int = 0, on_difference: OnDifference = lambda _text: None) -> Iterator[Write]:
     """Yields the commands that write all selected data, and reports lost keys. Raises StorageError and OSError."""
     yield from _definition_writes(mirror, set(mirror.definitions()))
-    for shard, engine in mirror.engines.items():
+    for shard in mirror.engines:
         for database in mirror.databases:
-            writer = _ShardWriter(engine, ShardUpdate(), now_ms, on_difference)
+            writer = _ShardWriter(mirror, shard, ShardUpdate(), now_ms, on_difference)
             yield from writer.writes(database, mirror.keys(shard, database), ())
 
 
@@ -104,7 +105,7 @@ def update_writes(
     if update.definitions:
         yield from _definition_writes(mirror, update.definitions)
     for shard, changed in update.shards.items():
-        writer = _ShardWriter(mirror.engines[shard], changed, now_ms, on_difference)
+        writer = _ShardWriter(mirror, shard, changed, now_ms, on_difference)
         by_database: dict[int, list[bytes]] = {}
         edited = set() if unedited is None else {key for key in changed.earlier if client_key(key) not in unedited}
         for key in changed.keys:
@@ -156,8 +157,11 @@ class _EarlierReader:
 class _ShardWriter:
     """Writes keys of one shard, also expired ones, except for the large values that have expired by `now_ms`."""
 
-    def __init__(self, engine: Engine, update: ShardUpdate, now_ms: int, on_difference: OnDifference) -> None:
-        self._engine = engine
+    def __init__(
+        self, mirror: Mirror, shard: int, update: ShardUpdate, now_ms: int, on_difference: OnDifference
+    ) -> None:
+        self._engine = engine = mirror.engines[shard]
+        self._ahead_ms = mirror.ahead_ms[shard]
         self._update = update
         self._now_ms = now_ms
         self._on_difference = on_difference
@@ -182,7 +186,7 @@ class _ShardWriter:
             except Damaged as error:
                 if not is_marker_error(self._engine, error):
                     raise
-                if 0 < (self._engine.stored_expiry(key) or 0) <= self._now_ms:
+                if 0 < shifted_ms(self._engine.stored_expiry(key) or 0, -self._ahead_ms) <= self._now_ms:
                     deleted.append(name)
                 else:
                     self._report_lost(database, name)
@@ -201,7 +205,7 @@ class _ShardWriter:
         )
 
     def _value_writes(self, database: int, name: bytes, key: bytes, *, may_edit: bool) -> Iterator[Write]:
-        expire_ms, earlier = self._engine.expiry(key) or 0, self._update.earlier.get(key)
+        expire_ms, earlier = shifted_ms(self._engine.expiry(key) or 0, -self._ahead_ms), self._update.earlier.get(key)
         needs, commands = None, self._edit(name, key, earlier) if earlier and may_edit else None
         if earlier and commands is not None:
             needs = name if earlier.expire_ms else None  # a hash that has lost all its fields can still be edited
@@ -230,7 +234,8 @@ class _ShardWriter:
         assert new is not None
         if isinstance(old.root, Root) and old.root.collection_id != cast("Root", new.root).collection_id:
             return None
-        before, after = Side(self._earlier_reader, old, self._compared), Side(self._reader, new, self._compared)
+        before = Side(self._earlier_reader, old, self._compared)
+        after = Side(self._reader, new, self._compared, self._ahead_ms)
         return standby_type.edit_pages(name, before, after, self._update.fields[key])
 
     def _whole(self, name: bytes, key: bytes, expire_ms: int) -> Iterator[Command]:
@@ -245,7 +250,7 @@ class _ShardWriter:
             value = self._reader.find(key)
             assert value is not None
             create = STANDBY_TYPES[value.type].create
-            if create is None or (commands := create(name, Side(self._reader, value, None))) is None:
+            if create is None or (commands := create(name, Side(self._reader, value, None, self._ahead_ms))) is None:
                 yield from restoring(name, expire_ms, rdb.dump(value.type, value.exported()), replaces=True)
                 return
             yield from [("UNLINK", name), *commands]  # all pages are read first, because one may be lost

@@ -68,14 +68,16 @@ class LogPages:
         self._unix_ms = unix_ms
         self._dropped: dict[int, _DroppedLog] = {}  # by shard
 
-    def describe(self, snapshot: Snapshot) -> SnapshotInfo:
-        """Returns the position of `snapshot` in its shard's log. Raises RespError if the cluster has no id yet."""
+    def describe(self, shard: int, snapshot: Snapshot) -> SnapshotInfo:
+        """Returns the position of `snapshot` in the log of `shard`. Raises RespError if the cluster has no id yet."""
+        replica = self._replicas.get(shard)
         return SnapshotInfo(
             history=self._history(),
             former_histories=self._maps.current.former_clusters,
             index=snapshot.index,
             term=snapshot.term,
             now_ms=self._unix_ms(),
+            ahead_ms=0 if replica is None else replica.machine.time.ahead_ms(),
         )
 
     def read(self, shard: int, index: int, defer: Callable[[], Callable[[Reply], None]]) -> bytes | None:

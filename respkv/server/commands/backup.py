@@ -215,7 +215,8 @@ def backup_claim(call: Call, cuts: Cuts, replicas: LocalReplicas, snapshots: Bac
 
 @_backup("BACKUP|INFO", arity=2, summary="Return the snapshot's position in the shard's log, as MessagePack")
 def backup_info(call: Call, snapshots: BackupSnapshots, pages: LogPages) -> Reply:
-    return encode(pages.describe(snapshots.of(call.session.id).snapshot))
+    opened = snapshots.of(call.session.id)
+    return encode(pages.describe(opened.shard, opened.snapshot))
 
 
 @_backup("BACKUP|READ", arity=4, summary="Read a chunk of a snapshot file", syntax="file:integer offset:integer")

@@ -20,7 +20,7 @@ import respkv.commands  # noqa: F401 - fills the table
 from respkv.admin.client import Address, ClientError, is_transient
 from respkv.admin.transfer import OnProgress, users
 from respkv.admin.transfer.declarations import declarations_of
-from respkv.admin.transfer.dumping import live_keys
+from respkv.admin.transfer.dumping import ahead_ms_at, live_keys
 from respkv.admin.transfer.export.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
 from respkv.admin.transfer.export.verification import has_room, open_copy, verify_files
 from respkv.admin.transfer.files import Writer
@@ -31,6 +31,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import streams
 from respkv.keyspace.rdb.packed import UNPORTABLE_ITEM_BYTES
 from respkv.keyspace.values import UnknownType
+from respkv.shard.protocol.backup import SnapshotInfo
 from respkv.shard.state.machine import Machine
 from respkv.storage.engine import LogPosition
 from respkv.storage.errors import Damaged, StorageError
@@ -116,7 +117,7 @@ class _Export:
         self._on_progress = on_progress
         self._warn = warn
         self._done, self._total = 0.0, 0
-        self._positions: dict[int, LogPosition | None] = {}  # of the fetched snapshots, by shard
+        self._infos: dict[int, SnapshotInfo | None] = {}  # of the fetched snapshots, by shard
 
     def write(self, open_snapshots: _OpenSnapshots) -> None:
         """Opens, fetches and writes snapshots. If one is corrupt, or its node fails, all are opened again.
@@ -149,7 +150,7 @@ class _Export:
 
     def _fetch(self, snapshot: RemoteSnapshot, path: Path, *, may_retry: bool) -> None:
         """Copies the snapshot's files into the new directory `path`, verifies them, and releases it."""
-        self._positions[snapshot.shard] = snapshot.position()
+        self._infos[snapshot.shard] = snapshot.describe()
         with naming(tempfile.gettempdir()):
             path.mkdir()
             for number, (name, _) in enumerate(snapshot.files):
@@ -164,7 +165,7 @@ class _Export:
 
     def _verify(self, snapshot: RemoteSnapshot, path: Path, *, may_retry: bool) -> None:
         """Without `may_retry`, it accepts corruption that a read would find, because it may be in no live record."""
-        position = self._positions[snapshot.shard]
+        position = _position(self._infos[snapshot.shard])
         try:
             verify_files(snapshot.files, path, position)
         except Damaged as corruption:
@@ -189,9 +190,12 @@ class _Export:
                     f"the snapshot of shard {snapshot.shard} was lost ({error}); run the export again. It starts again "
                     "by itself if the temporary directory (TMPDIR) has room for twice the data files of all shards"
                 ) from None
+        info = self._infos[snapshot.shard]
         try:
-            with open_copy(path, self._positions[snapshot.shard]) as engine:
+            with open_copy(path, _position(info)) as engine:
                 machine = Machine(engine)
+                if info is not None:
+                    machine.db.ahead_ms = ahead_ms_at(info.now_ms, engine.clock_ms, info.ahead_ms)
                 if snapshot.shard == 0:
                     self._writer.add_libraries(machine.scripts.libraries.dump())
                     self._writer.add_declarations(declarations_of(machine.db))
@@ -203,8 +207,12 @@ class _Export:
         shutil.rmtree(path)
 
     def _write_keys(self, machine: Machine, progress_per_key: float) -> None:
-        keys = live_keys(machine.db, machine.time.now_ms())
+        keys = live_keys(machine.db, max(machine.clock.unix_ms() + machine.db.ahead_ms, machine.engine.clock_ms))
         self.key_count += write_keys(self._writer, machine.db, keys, self._warn, self._advance, progress_per_key)
+
+
+def _position(info: SnapshotInfo | None) -> LogPosition | None:
+    return None if info is None else LogPosition(info.index, info.term)
 
 
 def _unreadable(snapshot: RemoteSnapshot, error: StorageError) -> ClientError:

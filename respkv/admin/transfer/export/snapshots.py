@@ -13,7 +13,6 @@ from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import NodeStatus, find_leaders, gather, own_address
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.shard.protocol.backup import SnapshotInfo
-from respkv.storage.engine import LogPosition
 from respkv.storage.errors import Damaged
 
 _CHUNK_BYTES: Final = 256 << 10
@@ -122,15 +121,14 @@ class RemoteSnapshot:
         if self.files:
             self.node.call("BACKUP", "READ", "0", str(self.files[0][1]))
 
-    def position(self) -> LogPosition | None:
-        """Returns the snapshot's last entry, or None if the node's release or the user's ACL rules do not tell it."""
+    def describe(self) -> SnapshotInfo | None:
+        """Returns None if the node's release or the user's ACL rules do not allow that."""
         try:
-            info = msgspec.msgpack.decode(self.node.call("BACKUP", "INFO"), type=SnapshotInfo)
+            return msgspec.msgpack.decode(self.node.call("BACKUP", "INFO"), type=SnapshotInfo)
         except ClientError as error:
             if not error.code:
                 raise
             return None
-        return LogPosition(info.index, info.term)
 
     def verify_on_node(self) -> list[int] | None:
         """Lets the node verify the snapshot, and returns the CRC-32 of each file, or None if the node cannot do that.
