@@ -1,12 +1,14 @@
 """Typical workloads of Python libraries: `python jobs.py NAME PORT...`.
 
 Each function connects in the library's usual way, starts its workers, and returns a step that is run repeatedly.
-Handling of broken connections is left to each library's defaults.
+Handling of broken connections is left to each library's defaults, or to the settings in docs/reference/libraries.md.
 """
 
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
+import os
 import sys
 import threading
 import time
@@ -87,20 +89,41 @@ def celery_sentinel(*ports: int) -> Step:
     return celery_at(";".join(f"sentinel://127.0.0.1:{port}/2" for port in ports), master_name="mymaster")
 
 
-def celery_at(url: str, **transport_options: object) -> Step:
-    from celery import Celery, chord
-    from celery.bootsteps import RUN
-    from celery.contrib.testing.worker import start_worker
+def celery_app(url: str, transport_options: dict[str, object]) -> Any:
+    from celery import Celery
 
     app = Celery("jobs", broker=url, backend=url, set_as_current=True)
     app.conf.update(broker_transport_options=transport_options, result_backend_transport_options=transport_options)
-    task, total = app.task(double, name="double"), app.task(add_up, name="add_up")
+    app.conf.broker_channel_error_retry = True  # by default, a worker exits on an error reply such as CLUSTERDOWN
+    app.task(double, name="double")
+    app.task(add_up, name="add_up")
 
-    @app.task(bind=True, max_retries=3)
+    @app.task(name="flaky", bind=True, max_retries=3)
     def flaky(self: Any) -> int:
         if self.request.retries < 1:
             raise self.retry(countdown=0.1)
         return 7
+
+    return app
+
+
+def celery_worker(url: str, transport_options: dict[str, object]) -> None:
+    """Returns when the worker exits, which it may do if its connection breaks while it acknowledges a task."""
+
+    def exit_with_parent() -> None:
+        multiprocessing.parent_process().join()
+        os._exit(0)
+
+    threading.Thread(target=exit_with_parent, daemon=True).start()
+    command = "--quiet worker --pool threads --concurrency 2 --without-heartbeat --without-mingle --without-gossip"
+    celery_app(url, transport_options).worker_main(command.split())
+
+
+def celery_at(url: str, **transport_options: object) -> Step:
+    from celery import chord
+
+    tasks = celery_app(url, transport_options).tasks
+    task, total, flaky = tasks["double"], tasks["add_up"], tasks["flaky"]
 
     def step(number: int) -> None:
         assert task.delay(number).get(timeout=WAIT_S) == double(number)
@@ -108,15 +131,12 @@ def celery_at(url: str, **transport_options: object) -> Step:
         assert flaky.delay().get(timeout=WAIT_S) == 7
 
     def work() -> None:
-        """Returns when the worker exits, which it may do if its connection breaks while it acknowledges a task."""
-        with start_worker(app, perform_ping_check=False, pool="threads", concurrency=2) as worker:
-            started.set()
-            while worker.blueprint.state == RUN:
-                time.sleep(PAUSE_S)
+        """Each worker gets a new process, because one that is restarted in the same process can hang."""
+        worker = multiprocessing.get_context("spawn").Process(target=celery_worker, args=(url, transport_options))
+        worker.start()
+        worker.join()
 
-    started = threading.Event()
     supervise(lambda: asyncio.to_thread(work))
-    started.wait()
     return step
 
 
