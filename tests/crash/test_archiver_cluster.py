@@ -178,9 +178,27 @@ def test_a_trimmed_replica_is_no_gap_while_the_others_are_down(tmp_path: Path, d
             n1.kill()
             n2.kill()
         wait_until(lambda: "leader" in backup_field(n3, "problem"), "the archiver has asked n3")
-        n3.kill()  # if it won the election, its trimmed log would be a gap until another replica had caught up
+        cluster.start()
+        archiver.assert_holds(data)
+
+
+@pytest.mark.campaign
+def test_a_trimmed_leader_is_no_gap_while_a_follower_restarts(tmp_path: Path, directory: FaultyDirectory) -> None:
+    with running_cluster(tmp_path / "data", shards=1) as cluster, archiving(directory, cluster["n1"]) as archiver:
+        n1, *others = cluster.nodes
+        archiver.wait()
+        with directory.failing(no_space):
+            wait_until(lambda: backup_field(n1, "problem"), "the archiver is stuck")
+            for node in others:
+                node.kill()
+                node.options |= {"JOURNAL_KEEP_BYTES": "256kb", "JOURNAL_SEGMENT_BYTES": "64kb"}  # n1 needs no snapshot
+            cluster.start()
+            data = write(n1, 30, bytes(100_000))
+            cluster.wait_settled()
+            wait_until(lambda: all(int(each.shards()[0]["log_entries"]) < len(data) for each in others), "a trim")
+            n1.kill()
+        wait_until(lambda: "waiting for a replica" in backup_field(others[0], "problem"), "the archiver awaits n1")
         n1.start()
-        n2.start()
         archiver.assert_holds(data)
 
 

@@ -91,6 +91,10 @@ class _Nodes:
         replica = self._sim[name].replicas.get(shard)
         return replica is not None and replica.group.leader
 
+    def possible_holders(self, shard: int) -> set[str]:
+        sim = self._sim
+        return {name for name in sim.world.names if name not in sim.running or shard in sim[name].replicas}
+
     def call(self, name: str, *args: Any) -> Any:
         with ExitStack() as connections:
             return _Connection(self._sim, name, connections).call(*args)

@@ -50,8 +50,8 @@ class TimelineWriter:
         head, has_gap = None, False
         while True:
             with closing(Connections()) as connections:
-                reader = LogReader(run.members, connections)
-                head = self._begin(reader, head, has_gap=has_gap)
+                head = self._begin(LogReader(run.members, connections), head, has_gap=has_gap)
+                reader = LogReader(run.members, connections)  # a new one, because the claim may have used up its wait
                 try:
                     return self._follow(head, reader)
                 except OtherHistory:  # `_begin` decides, because the page may have come from a node that was left out

@@ -15,7 +15,10 @@ from respkv.admin.overview import NodeStatus, gather, own_address
 from respkv.admin.transfer.export.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
 from respkv.errors import KnownError
 from respkv.shard.protocol.backup import ArchiverReport, LogPage, SnapshotInfo
+from respkv.system.clock import SYSTEM_CLOCK, Clock
 
+REPLICA_WAIT_S: Final = 30.0
+"""How long the archiver waits for another replica to supply entries that the leader has trimmed."""
 _TIMEOUT_S: Final = 5.0
 _REFRESH_S: Final = 5.0
 _FULL_PAGE_BYTES: Final = 256 << 10  # a page of this size is worth using even if the leader might have more
@@ -88,6 +91,11 @@ class Members:
     def holds(self, shard: int) -> bool:
         return any(shard in node.shards for node in self.responding.values())
 
+    def possible_holders(self, shard: int) -> set[Address]:
+        """Returns the members that have a replica of `shard`, and those that do not respond."""
+        responding = self.responding
+        return {*self._known, *responding} - {each for each, node in responding.items() if shard not in node.shards}
+
     def has_removed(self, shard: int) -> bool:
         return any(node.membership and shard in node.membership.removed_shards for node in self.responding.values())
 
@@ -153,16 +161,23 @@ class Connections:
 class LogReader:
     """Reads each shard's log from its leader, or from another replica if the leader is unknown or lacks the entries."""
 
-    def __init__(self, members: Members, connections: Connections) -> None:
+    def __init__(self, members: Members, connections: Connections, clock: Clock = SYSTEM_CLOCK) -> None:
         self._members = members
         self._connections = connections
+        self._now = clock.now
+        self._awaited: tuple[int, int] | None = None  # the shard and index of the read that began the current wait
+        self._wait_until = 0.0
         self._last_used: dict[int, list[Address]] = {}
 
     def read(self, shard: int, index: int, history: str) -> LogPage:
-        """Returns a page that is complete, or has entries after `index`. Raises `Gap`, or ClientError if none does."""
+        """Returns a page that is complete, or has entries after `index`.
+
+        Raises ClientError if there is none yet, and `Gap` if none can be expected.
+        """
         best: LogPage | None = None
         gap: Gap | None = None
         failure = ClientError(self._members.error or f"shard {shard} has no reachable leader", "CLUSTERDOWN")
+        holders, has_leader_trimmed = self._members.possible_holders(shard), False
         for address in dict.fromkeys([*self._last_used.get(shard, ()), *self._members.responding]):
             try:
                 page = _decode(self._connections.call(address, "BACKUP", "LOG", str(shard), str(index)), LogPage)
@@ -171,20 +186,38 @@ class LogReader:
                     failure = error
                 continue
             if page.history != history:
-                gap = gap or OtherHistory("the cluster has another history id")
+                holders.discard(address)
+                gap = OtherHistory("the cluster has another history id")
             elif index < page.base_index:
-                if self._members.leads(address, shard):  # without a leader, a replica that is down may have more
-                    gap = Gap(f"shard {shard} has trimmed its log beyond entry {index}, the last that is archived")
+                holders.discard(address)
+                has_leader_trimmed |= self._members.leads(address, shard)  # without a leader, the wait has no limit
             elif page.is_complete or sum(len(entry[0]) for entry in page.entries[1:]) >= _FULL_PAGE_BYTES:
                 self._last_used[shard] = [address]
+                self._end_wait(shard, index)
                 return page
             elif len(page.entries) > (1 if best is None else len(best.entries)):
                 best = page
         self._last_used.pop(shard, None)
         self._members.mark_outdated()
-        if best is None:
+        if best is not None:
+            self._end_wait(shard, index)
+            return best
+        if not has_leader_trimmed:
             raise gap or failure
-        return best
+        trimmed = f"shard {shard} has trimmed its log beyond entry {index}, the last that is archived"
+        if holders and self._may_wait(shard, index):
+            raise ClientError(f"the leader of {trimmed}; waiting for a replica that is behind or down", "TRYAGAIN")
+        raise Gap(trimmed)
+
+    def _may_wait(self, shard: int, index: int) -> bool:
+        """All shards share one wait, so that a node that is down delays a new timeline only once."""
+        if self._awaited is None:
+            self._awaited, self._wait_until = (shard, index), self._now() + REPLICA_WAIT_S
+        return self._now() < self._wait_until
+
+    def _end_wait(self, shard: int, index: int) -> None:
+        if self._awaited == (shard, index):
+            self._awaited = None
 
 
 def send_report(

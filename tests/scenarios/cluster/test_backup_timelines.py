@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
+from respkv.admin.backup.nodes import REPLICA_WAIT_S, LogReader
 from respkv.admin.backup.objects import log_name
 from respkv.admin.backup.sequencer import Gap
+from respkv.admin.client import ClientError
 from respkv.shard.protocol.backup import LogPage
+from respkv.system.clock import Clock
 from tests.scenarios.server.archiver import page
 from tests.sim.archiver import SimArchiver, entry_times, period_of, restore
 from tests.sim.backup_simulation import simulate
@@ -109,6 +113,75 @@ def test_a_trimmed_log_is_a_gap(sim, archiver):
     trim_logs(sim, force=True)
     with pytest.raises(Gap, match="shard 0 has trimmed its log"):
         archiver.poll()
+
+
+class TrimmedLeader:
+    """Leader `a` and follower `c` have trimmed an unarchived write, which `b` holds but has not applied."""
+
+    def __init__(self, sim: Sim) -> None:
+        sim.transfer(0, "a")
+        self.sim, self.archiver, self.now = sim, SimArchiver(sim), Mock(return_value=0)
+        self.archiver.catch_up()
+        sim.wait_caught_up()
+        self.index, follower = self.archiver.sequencer.wanted_index(0), sim.replica("b").group
+        self.hold = sim.hold(sources="a", targets="b", where=lambda _: follower.log.last_index > self.index)
+        sim.call("a", "SET key value")
+        sim.run_until(lambda: sim.replica("c").group.applied > self.index)
+        trim_logs(sim, "ac", force=True)
+        assert follower.applied == self.index < follower.log.last_index
+        self._reader = LogReader(self.archiver.nodes, self.archiver.nodes, Clock(self.now, self.now))
+
+    def read(self, *, after_s: float = 0, index: int = 0) -> LogPage:
+        self.now.return_value += after_s
+        self.archiver.nodes.responding = self.sim.running
+        return self._reader.read(0, index or self.index, self.archiver.sequencer.history)
+
+    def assert_waits(self, *, after_s: float = 0) -> None:
+        with pytest.raises(ClientError, match="waiting for a replica"):
+            self.read(after_s=after_s)
+
+
+@pytest.fixture
+def trimmed() -> Iterator[TrimmedLeader]:
+    with Sim(nodes=3, shards=1) as sim:
+        yield TrimmedLeader(sim)
+
+
+def test_entries_that_a_follower_has_yet_to_apply_are_no_gap(trimmed):
+    archiver = trimmed.archiver
+    archiver.poll()
+    trimmed.hold.release()
+    archiver.catch_up()
+    period = period_of(archiver.archive)
+    assert restore(archiver.archive, period, period.until_us) == {(0, "key"): b"value"}
+
+
+@pytest.mark.parametrize("down", ["", "b"], ids=["stuck", "down"])
+def test_the_wait_for_a_follower_is_limited(trimmed, down):
+    trimmed.sim.kill(down)
+    trimmed.assert_waits()
+    trimmed.assert_waits(after_s=REPLICA_WAIT_S - 1)
+    assert trimmed.read(index=trimmed.sim.replica("a").group.applied).is_complete  # as a claim reads another timeline
+    with pytest.raises(Gap, match="shard 0 has trimmed its log"):
+        trimmed.read(after_s=1)
+
+
+def test_a_follower_that_has_supplied_entries_is_awaited_again(trimmed):
+    sim = trimmed.sim
+    trimmed.assert_waits()
+    trimmed.hold.release()
+    sim.wait_caught_up()
+    assert len(trimmed.read().entries) > 1
+    sim.kill("b")
+    trimmed.assert_waits(after_s=REPLICA_WAIT_S)
+
+
+def test_a_log_that_all_replicas_have_trimmed_is_a_gap_at_once(trimmed):
+    trimmed.hold.release()
+    trimmed.sim.wait_caught_up()
+    trim_logs(trimmed.sim, "b", force=True)
+    with pytest.raises(Gap, match="shard 0 has trimmed its log"):
+        trimmed.read()
 
 
 def test_a_log_that_is_trimmed_up_to_the_last_archived_entry_is_no_gap(sim, archiver):
