@@ -413,6 +413,26 @@ def test_retries_end_with_the_explanation_of_the_store(store):
     assert all(explanation in message for message in failures(bucket(retry_s=0.2)))
 
 
+def test_the_answer_of_the_store_is_known_while_a_request_is_retried(store):
+    destination, seen = bucket(), []
+    faults = [Error(507, "XMinioStorageFull"), s3_mock.SLOW_DOWN]
+
+    def fault(request):
+        if request.method != "PUT":
+            return None
+        destination.sizes()  # the success of another request changes nothing
+        seen.append(destination.pending_failure())
+        assert not destination.pending_failure(3600)
+        return faults.pop(0) if faults else None
+
+    store.fault = fault
+    destination.create("a", b"data")
+    answered = f"{destination}: {store.variables['AWS_ENDPOINT_URL']} answered"
+    assert seen[:2] == ["", f"{answered} 507 Insufficient Storage (XMinioStorageFull)"]
+    assert seen[2].startswith(f"{answered} 503")
+    assert not destination.pending_failure()
+
+
 def test_an_endpoint_that_never_answered_gets_a_part_of_the_retry_time(store, monkeypatch):
     store.fail_next(*[s3_mock.RESET] * 10)
     assert "no answer from http://127.0.0.1" in failure(bucket(retry_s=4).sizes)

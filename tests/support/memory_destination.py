@@ -28,3 +28,6 @@ class MemoryDestination:
 
     def delete(self, name: str) -> None:
         self.objects.pop(name, None)
+
+    def pending_failure(self, min_age_s: float = 0.0) -> str:
+        return ""

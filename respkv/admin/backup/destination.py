@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Callable
+from concurrent.futures import Future
+from threading import Thread
+from typing import Protocol, TypeVar
+
+T = TypeVar("T")
 
 
 class DestinationError(Exception):
@@ -42,3 +47,23 @@ class Destination(Protocol):
 
     def delete(self, name: str) -> None:
         """Deletes an object, if it exists."""
+
+    def pending_failure(self, min_age_s: float = 0.0) -> str:
+        """Returns the latest error of a request that is still being retried, or "" if there is none. It never raises.
+
+        Only requests whose first failure was at least `min_age_s` ago count.
+        """
+
+
+def in_background(request: Callable[[], T]) -> Future[T]:
+    """Runs `request` on a thread that, unlike an executor's, does not delay the exit of the process."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(request())
+        except BaseException as error:  # noqa: BLE001 - the caller raises it
+            future.set_exception(error)
+
+    Thread(target=run, name="destination-request", daemon=True).start()
+    return future

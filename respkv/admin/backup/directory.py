@@ -95,6 +95,9 @@ class DirectoryDestination:
                 self._disk.unlink(self._root / name)
             self._prune(name)
 
+    def pending_failure(self, min_age_s: float = 0.0) -> str:
+        return ""  # nothing is retried
+
     @contextmanager
     def _attempting(self, action: str) -> Iterator[None]:
         """Checks the root before the block, and turns an OSError into a `DestinationError`."""

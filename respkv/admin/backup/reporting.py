@@ -10,12 +10,11 @@ from typing import Final
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.nodes import Connections, send_report
 from respkv.admin.backup.objects import ArchiveError
-from respkv.admin.backup.run import Run
+from respkv.admin.backup.run import STALL_S, Run
 from respkv.admin.client import ClientError, is_transient
 from respkv.shard.protocol.backup import ArchiverReport
 
 _REPORT_INTERVAL_S: Final = 1.0
-_STALL_S: Final = 5.0  # a request to the destination that takes longer is reported as a problem
 
 
 class Reporter:
@@ -33,9 +32,10 @@ class Reporter:
         run = self._run
         try:
             while True:
-                since = run.storing_since
-                if since is not None and time.monotonic() - since > _STALL_S:
-                    run.note("store", DestinationError(f"{run.archive.destination} is not responding"))
+                since, destination = run.storing_since, run.archive.destination
+                if since is not None and time.monotonic() - since > STALL_S:
+                    cause = destination.pending_failure() or f"{destination} is not responding"
+                    run.note("store", DestinationError(cause))
                 self.send()
                 run.sleep(_REPORT_INTERVAL_S)
         finally:

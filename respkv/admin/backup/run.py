@@ -30,6 +30,8 @@ HEARTBEAT_INTERVALS: Final = 5
 HEARTBEAT_S_MAX: Final = 5.0
 RETRY_S: Final = 1.0
 POLL_S: Final = 0.1
+STALL_S: Final = 5.0  # a request to the destination that takes longer is reported as a problem
+_RELOG_S: Final = 60.0  # limits the log, because the text of a failure may change with every attempt
 _REFUSED_RETRY_S: Final = 10.0  # an operator must act first
 _PERMANENT_CODES: Final = frozenset(("NOAUTH", "WRONGPASS", "NOPERM", "DENIED"))
 _ACTIVITIES: Final = "store", "claim", "read", "base", "report", "rival", "cleanup", "retention"  # most urgent first
@@ -88,20 +90,23 @@ class Run:
         self.is_head_awaited = False
         self.storing_since: float | None = None
         self.problems = dict.fromkeys(_ACTIVITIES, "")
+        self._logged: dict[str, tuple[str, float]] = {}  # by activity: the last problem that was logged, and when
 
     @property
     def problem(self) -> str:
-        return next(filter(None, self.problems.values()), "")
+        return next(filter(None, self.problems.values()), "") or self.archive.destination.pending_failure(STALL_S)
 
     def sleep(self, seconds: float) -> None:
         if self.halt.wait(max(0.0, seconds)):
             raise Stopped
 
     def note(self, activity: str, error: Exception | None) -> None:
-        """Records the outcome of an activity for the report, and logs the beginning and the end of a failure."""
+        """Records the outcome of an activity for the report, and logs when a failure begins, changes and ends."""
         problem, before = _describe(error), self.problems[activity]
         self.problems[activity] = problem
-        if problem and not before:
+        (logged, logged_at), now = self._logged.get(activity, ("", 0.0)), time.monotonic()
+        if problem and (not before or (problem != logged and now - logged_at >= _RELOG_S)):
+            self._logged[activity] = problem, now
             log.warning("backup_failing", activity=activity, problem=problem)
         elif before and not problem:
             log.info("backup_recovered", activity=activity)

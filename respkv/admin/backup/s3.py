@@ -12,7 +12,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -25,7 +25,7 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError, InvalidPathError
 from obstore.store import S3Store
 
-from respkv.admin.backup.destination import DestinationError, Exists, Missing, Refused, Unreadable
+from respkv.admin.backup.destination import DestinationError, Exists, Missing, Refused, Unreadable, in_background
 from respkv.admin.backup.s3_failures import SET_KEYS, Failure, failure_of, is_timeout
 from respkv.admin.backup.s3_listing import fetch_page, page_query
 from respkv.system import platform
@@ -64,6 +64,7 @@ class S3Destination:
         self._prefix = prefix
         self._retry_s = retry_s
         self._writers: dict[tuple[int, bool], S3Store] = {}  # by timeout and checksum, which obstore sets per store
+        self._failures: dict[int, tuple[float, Failure]] = {}  # by retrying thread: when it first failed, and last why
         self._has_answered = False
         self._checked_exclusion = False
         self._sends_checksums = True
@@ -128,6 +129,11 @@ class S3Destination:
                 if failure.code != "NoSuchKey":
                     raise
 
+    def pending_failure(self, min_age_s: float = 0.0) -> str:
+        until_s = platform.monotonic_s() - min_age_s
+        failures = (failure for since_s, failure in self._failures.copy().values() if since_s <= until_s)
+        return next((f"{self}: {failure}" for failure in failures), "")
+
     @contextmanager
     def _attempting(self, action: str) -> Iterator[None]:
         try:
@@ -140,22 +146,26 @@ class S3Destination:
 
     def _retrying(self, request: Callable[[], T]) -> T:
         """Returns the result of the first attempt that succeeds. Raises `Failure`."""
-        first_failure_s, delay_s = None, self._retry_s * _FIRST_DELAY_SHARE
-        while True:
-            try:
-                result = request()
-            except _ERRORS as error:
-                failure, now_s = failure_of(error), platform.monotonic_s()
-                self._has_answered = self._has_answered or bool(failure.status)
-                first_failure_s = first_failure_s or now_s
-                limit_s = self._retry_s * (1 if self._has_answered else _FIRST_CONTACT_SHARE)
-                if not failure.is_transient or now_s - first_failure_s >= limit_s:
-                    raise failure from None
-            else:
-                self._has_answered = True
-                return result
-            time.sleep(random.uniform(delay_s / 2, delay_s))
-            delay_s = min(2 * delay_s, self._retry_s * _LONGEST_DELAY_SHARE)
+        thread, first_failure_s, delay_s = threading.get_ident(), None, self._retry_s * _FIRST_DELAY_SHARE
+        try:
+            while True:
+                try:
+                    result = request()
+                except _ERRORS as error:
+                    failure, now_s = failure_of(error), platform.monotonic_s()
+                    self._has_answered = self._has_answered or bool(failure.status)
+                    first_failure_s = first_failure_s or now_s
+                    limit_s = self._retry_s * (1 if self._has_answered else _FIRST_CONTACT_SHARE)
+                    if not failure.is_transient or now_s - first_failure_s >= limit_s:
+                        raise failure from None
+                    self._failures[thread] = first_failure_s, failure
+                else:
+                    self._has_answered = True
+                    return result
+                time.sleep(random.uniform(delay_s / 2, delay_s))
+                delay_s = min(2 * delay_s, self._retry_s * _LONGEST_DELAY_SHARE)
+        finally:
+            self._failures.pop(thread, None)
 
     def _open(self, timeouts: ClientConfig, config: S3Config) -> S3Store:
         return S3Store(
@@ -250,7 +260,7 @@ class S3Destination:
             return put()
         # Probes tell a slow link from a hung store. The first one keeps abandoned uploads from piling up.
         self._probe(name)
-        upload = _in_background(put)
+        upload = in_background(put)
         while not wait([upload], _PROBE_INTERVAL_S).done:
             self._probe(name)
         return upload.result()
@@ -264,21 +274,6 @@ class S3Destination:
                 raise
             return False
         return True
-
-
-def _in_background(call: Callable[[], None]) -> Future[None]:
-    """Runs `call` on a thread that, unlike an executor's, does not delay the exit of the process."""
-    future: Future[None] = Future()
-
-    def run() -> None:
-        try:
-            call()
-            future.set_result(None)
-        except BaseException as error:  # noqa: BLE001 - the caller raises it
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="s3-upload", daemon=True).start()
-    return future
 
 
 def _check_credentials() -> None:
