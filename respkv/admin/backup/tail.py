@@ -1,6 +1,9 @@
 """Reads the log objects of a timeline in order, while the archiver adds and merges them.
 
 The name of the next object is known, so the archive is listed only if that object is overdue.
+
+A slow destination takes as long to return an object as the archiver takes to store one, and the archive's id must be
+checked after each read. So the objects of a *read batch* are requested concurrently, and share one check.
 """
 
 from __future__ import annotations
@@ -8,10 +11,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from contextlib import suppress
+from functools import partial
+from itertools import islice
 from typing import Final
 
 from respkv.admin.backup.catalog import Catalog
-from respkv.admin.backup.destination import Missing
+from respkv.admin.backup.destination import DestinationError, Missing, in_background
 from respkv.admin.backup.listing import LogObject, consecutive
 from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BadObject, Block, Label, LogHeader, log_name
 from respkv.admin.backup.points import Point, point_at
@@ -21,6 +26,8 @@ from respkv.system.clock import SYSTEM_CLOCK, Clock
 POLL_S: Final = 0.2
 """The pause before a reader asks again for an object that does not exist yet."""
 _OVERDUE_S: Final = 7.0  # above the heartbeat of an idle archiver
+_BATCH_OBJECTS_MAX: Final = 16
+_BATCH_BYTES: Final = 64 << 20  # estimated from the previous batch, because unlisted objects have no known size
 
 
 class Discontinued(ArchiveError):
@@ -55,34 +62,59 @@ class Tail:
         self._next = self._listed[0].first  # the number of the first object that has not been read
         self._until_us = from_us
         self._list_at = 0.0
+        self._batch_objects = 1
+        self._batch: deque[tuple[LogHeader, list[Block]] | None] = deque()  # the next results of `read`
 
     def read(self) -> tuple[LogHeader, list[Block]] | None:
         """Returns the next log object, or None if there is none yet. A merged object repeats those that it replaces."""
         for may_list in (True, False):
-            first, last = (self._listed[0].first, self._listed[0].last) if self._listed else (self._next, self._next)
+            if self._batch:
+                break
             try:
-                header, blocks = self._archive.read_log(log_name(self._timeline, first, last))
+                self._read_batch()
             except Missing:
                 if not (may_list and (self._listed or self._now() >= self._list_at) and self.has_more()):
                     break
-            except BadObject as bad:
-                self._catalog.bad[bad.name] = bad  # so that its periods show the gap
-                raise Discontinued(f"the log has a gap after {format_time(self._until_us)}, because {bad}") from None
-            else:
-                self._check_id()  # another archive has objects with the same names
-                if self._listed:
-                    self._listed.popleft()
-                    self._list_at = 0.0  # the listing may be old
-                else:
-                    self._list_at = self._now() + _OVERDUE_S
-                self._next, self._until_us = last + 1, max(self._until_us, header.until_us)
-                return header, blocks
-        return None
+        return self._batch.popleft() if self._batch else None
+
+    def _read_batch(self) -> None:
+        """Reads the next objects up to the first that fails. Only a failure of the first one is raised."""
+        count, self._batch_objects = self._batch_objects, 1
+        spans = [(log.first, log.last) for log in islice(self._listed, count)]
+        spans = spans or [(number, number) for number in range(self._next, self._next + count)]
+        first, *later = (partial(self._archive.read_log, log_name(self._timeline, *span)) for span in spans)
+        pending = list(map(in_background, later))
+        try:
+            found = [first()]
+        except BadObject as bad:
+            self._catalog.bad[bad.name] = bad  # so that its periods show the gap
+            raise Discontinued(f"the log has a gap after {format_time(self._until_us)}, because {bad}") from None
+        with suppress(ArchiveError, DestinationError):  # the next batch begins with that object
+            for each in pending:
+                found.append(each.result())
+        self._check_id()  # another archive has objects with the same names
+        self._batch.extend(found)
+        if self._listed:
+            for _ in found:
+                self._listed.popleft()
+            self._list_at = 0.0  # the listing may be old
+        else:
+            self._list_at = self._now() + _OVERDUE_S
+            if len(found) < len(spans):
+                self._batch.append(None)  # lets the caller finish its work before the next slow request
+        self._next = spans[len(found) - 1][1] + 1
+        self._until_us = max(self._until_us, *(header.until_us for header, _ in found))
+        largest_bytes = max(sum(len(block.data) for block in blocks) for _, blocks in found)
+        self._batch_objects = max(1, min(2 * len(found), _BATCH_OBJECTS_MAX, _BATCH_BYTES // max(1, largest_bytes)))
 
     def has_more(self) -> bool:
-        """Lists the archive, and returns whether it has the next log object."""
-        self._list_at, catalog = self._now() + _OVERDUE_S, Catalog(self._archive)
+        """Returns whether there is a next log object. Unless that has been read already, it lists the archive."""
+        if any(self._batch):
+            return True
+        self._batch.clear()
+        catalog = Catalog(self._archive)
         self._check_id()
+        self._list_at = self._now() + _OVERDUE_S
         logs = [log for log in catalog.listing.logs if log.timeline == self._timeline and log.last >= self._next - 1]
         unread = [log for log in logs if log.last >= self._next]
         if not logs or (unread and unread[0].first > self._next):

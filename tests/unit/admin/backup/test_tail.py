@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import count
+from threading import Barrier, get_ident
 from unittest.mock import Mock, patch
 
 import pytest
@@ -9,7 +11,17 @@ import pytest
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.listing import Listing
-from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BaseIndex, Label, LogHeader, index_name, log_name
+from respkv.admin.backup.objects import (
+    LABEL,
+    Archive,
+    ArchiveError,
+    BaseIndex,
+    Block,
+    Label,
+    LogHeader,
+    index_name,
+    log_name,
+)
 from respkv.admin.backup.tail import Discontinued, Tail
 from respkv.system.clock import Clock
 from tests.sim.archiver import merge
@@ -29,10 +41,12 @@ class Reader:
         self.tail = Tail(Catalog(self.archive), 1, 1, is_timeline_chosen=is_timeline_chosen, clock=clock)
         assert self.read() == [1, 2, 3]
 
-    def store(self, *numbers: int, timeline: int = 1, continues: dict[int, int] | None = None) -> None:
+    def store(
+        self, *numbers: int, timeline: int = 1, continues: dict[int, int] | None = None, size_bytes: int = 0
+    ) -> None:
         for number in numbers:
             header = LogHeader(history="history", until_us=number, cursors={}, continues=continues or {})
-            self.archive.write_log(log_name(timeline, number, number), header, [])
+            self.archive.write_log(log_name(timeline, number, number), header, [Block(0, bytes(size_bytes))])
 
     def merge(self, first: int, last: int) -> None:
         merge(self.archive, [log for log in Listing.of(self.archive).logs if first <= log.first <= last])
@@ -40,6 +54,9 @@ class Reader:
     def read(self, *, after_s: float = 10) -> list[int]:
         self._now.return_value += after_s
         return [header.until_us for header, _ in iter(self.tail.read, None)]
+
+    def read_one(self) -> list[int]:
+        return [found[0].until_us] if (found := self.tail.read()) else []
 
 
 def test_a_steady_reader_makes_no_listings():
@@ -50,6 +67,74 @@ def test_a_steady_reader_makes_no_listings():
         reader.store(number)
         assert reader.read(after_s=0.2) == [number]
     assert "LIST" not in reader.destination.requests
+
+
+@pytest.mark.parametrize("objects_per_request", [1, 2, 4])
+def test_a_reader_keeps_up_with_a_slow_destination(objects_per_request):
+    """The archiver stores objects during each request that the reader waits for. Concurrent ones take no extra time."""
+    reader, numbers, caller = Reader(), count(4), get_ident()
+
+    def take_time(_name: str) -> None:
+        if get_ident() == caller:
+            reader.store(*(next(numbers) for _ in range(objects_per_request)))
+
+    reader.store(*(next(numbers) for _ in range(30)))
+    found = []
+    with patch.object(reader.destination, "_request", take_time):
+        while len(found) < 120:
+            found += reader.read_one()
+    assert found == list(range(4, 124))
+    assert next(numbers) - found[-1] < 30  # the backlog at the start
+
+
+def test_the_objects_of_a_batch_are_requested_concurrently_and_before_the_label():
+    reader, both = Reader(), Barrier(2, timeout=30)
+    reader.store(4, 5, 6)
+    assert reader.read_one() == [4]
+
+    def replace_label(name: str) -> None:
+        if name != LABEL:
+            both.wait()
+        if name == log_name(1, 6, 6):
+            reader.destination.delete(LABEL)
+            reader.archive.write(LABEL, Label("other", "history"))
+
+    with patch.object(reader.destination, "_request", replace_label), pytest.raises(Discontinued, match="another"):
+        reader.tail.read()
+
+
+def test_the_end_of_the_log_is_reported_without_a_further_request():
+    reader = Reader()
+    reader.store(4, 5)
+    assert reader.read_one() + reader.read_one() == [4, 5]
+    with patch.object(reader.destination, "_request", side_effect=DestinationError("down")):
+        assert reader.tail.read() is None
+
+
+def test_objects_that_were_read_ahead_count_as_more():
+    reader = Reader()
+    reader.store(4, 5, 6)
+    assert reader.read_one() + reader.read_one() == [4, 5]
+    assert reader.tail.has_more()
+    assert reader.read() == [6]
+
+
+def test_large_objects_are_not_read_ahead(monkeypatch):
+    monkeypatch.setattr("respkv.admin.backup.tail._BATCH_BYTES", 100)
+    reader = Reader()
+    reader.store(4, 5, 6, size_bytes=60)
+    reader.destination.requests.clear()
+    assert reader.read_one() + reader.read_one() == [4, 5]
+    assert reader.destination.requests == [log_name(1, 4, 4), LABEL, log_name(1, 5, 5), LABEL]
+
+
+def test_a_corrupt_object_does_not_hide_the_earlier_ones_of_its_batch():
+    reader = Reader()
+    reader.store(4, 5, 6, 7)
+    reader.destination.objects[log_name(1, 6, 6)] = bytes(99)
+    assert reader.read() == [4, 5]
+    with pytest.raises(Discontinued, match=r"gap .* corrupt"):
+        reader.read()
 
 
 def test_objects_are_merged_before_and_after_they_are_listed():
