@@ -136,7 +136,8 @@ class CommandRunner:
         """
         parked = self._batched.parked
         if arrived := self.arrived[:ARRIVALS_MAX]:
-            lookup = self._batched.unpipelined.get
+            lookup, stats = self._batched.unpipelined.get, self._stats
+            stats.reads += len(arrived)
             del self.arrived[:ARRIVALS_MAX]
             began_at = self._now()  # no shard changes its state during this pass, so all reads are as of this time
             readers: list[Connection] = []
@@ -178,22 +179,18 @@ class CommandRunner:
                 self._run_unpipelined_writes(writes, began_at)
             for connection, parsed, size in others:  # in order of arrival: a PUBLISH must not overtake a SUBSCRIBE
                 self._submit(connection, parsed, size)
-            stats = self._stats
             stats.batched_s += self._now() - began_at
             if stats.reads > self._latency.due:
                 single = [*zip(readers, resolved, reads, strict=True), *writes, *parked.reads_of(arrived)]
-                requests = [(connection, [args]) for connection, _, args in single] + [each[:2] for each in others]
-                self._latency.sample(requests, began_at)
+                self._latency.sample(single, others, began_at)
         if parked.due:
             self._run_parked()
 
     def _submit(self, connection: Connection, commands: list[list[bytes]], size: int) -> None:
-        """Counts one socket read of `size` bytes and passes its commands through the connection's flow control."""
+        """Passes the commands of one socket read of `size` bytes through the connection's flow control."""
         if connection.closing:
             return
-        stats = self._stats
-        stats.reads += 1
-        stats.commands += len(commands)
+        self._stats.commands += len(commands)
         try:
             connection.submit(commands, size)
         except Exception as error:  # noqa: BLE001 - a bug must only affect this client
@@ -218,7 +215,6 @@ class CommandRunner:
             else:
                 handled -= 1
                 self._submit(connection, [args], sum(map(len, args)))
-        self._stats.reads += handled
         self._stats.commands += handled
 
     def _read_if_cheap(self, reads: Iterable[UnpipelinedRead]) -> Iterator[bytes | None]:
@@ -236,9 +232,7 @@ class CommandRunner:
             if self.is_congested(batch):
                 for connection in batch.connections:
                     connection.flow.pause(BUSY)
-        handled = len(writes) - len(declined)
-        self._stats.reads += handled
-        self._stats.commands += handled
+        self._stats.commands += len(writes) - len(declined)
         for connection, _, args in declined:
             self._submit(connection, [args], sum(map(len, args)))
 

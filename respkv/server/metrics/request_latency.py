@@ -1,14 +1,19 @@
 """Measures *request latency*: the time from a request's arrival at this node until its last reply is written.
 
-A *request* is the commands of one socket read. Timing every request would slow it down, so one random request is
-sampled per tick. Its *weight* is the number of requests that it stands for.
+A *request* is the commands of one socket read. Timing every request would slow it down, so consecutive requests are
+divided into *blocks*, and one random request of each block is sampled. Its *weight*, the number of requests that it
+stands for, is the size of its block.
+
+A tick starts a block with as many requests as the last tick had, so a steady load takes about one sample per tick. Each
+further block has as many as the current tick has had so far, so the samples of a burst grow with the logarithm of its
+size. A block's size is fixed before its requests arrive, which gives every request an expected weight of 1.
 """
 
 from __future__ import annotations
 
 import random
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
@@ -85,27 +90,46 @@ class RequestLatency:
         self._stats = stats
         self._now = clock.now
         self._random = random.Random(0)
-        self._reads = 0  # `Stats.reads` at the last tick
-        self._weight = 1  # the number of requests in the last tick that had any
+        self._reads_at_tick = 0  # `Stats.reads` at the last tick
+        self._block_size = 1
+        self._block_end = 0  # `Stats.reads` after the block's last request
         self._unanswered: dict[str, list[_Sample]] = {kind: [] for kind in REQUEST_KINDS}
         self._recent: deque[tuple[float, str, int, int]] = deque()  # the time, kind, microseconds and weight of each
         self._recent_us: dict[str, Counter[int]] = {kind: Counter() for kind in REQUEST_KINDS}
 
     def tick(self) -> None:
-        reads, recent = self._stats.reads, self._recent
-        if reads != self._reads:
-            self._weight, self._reads = max(1, reads - self._reads), reads
-        self.due = reads + int(self._random.random() * self._weight)
+        self._start_block(self._stats.reads)
+        self._reads_at_tick, recent = self._stats.reads, self._recent
         while recent and recent[0][0] < self._now() - RECENT_S:
             _, kind, us, weight = recent.popleft()
             self._recent_us[kind][us] -= weight
 
-    def sample(self, requests: list[tuple[Connection, list[list[bytes]]]], received_at: float) -> None:
-        """Follows one of `requests`, which were read from their sockets at `received_at` and submitted."""
-        weight, self.due = self._weight, _NEVER
-        if not requests:  # a bug in parsing has closed the only connection
+    def _start_block(self, reads: int) -> None:
+        self._block_size = size = max(1, reads - self._reads_at_tick)
+        self._block_end = reads + size
+        self.due = reads + int(self._random.random() * size)
+
+    def sample(
+        self,
+        single: Sequence[tuple[Connection, object, list[bytes]]],
+        others: Sequence[tuple[Connection, list[list[bytes]], int]],
+        received_at: float,
+    ) -> None:
+        """Follows one of the requests that were read from their sockets at `received_at` and submitted.
+
+        `single` has those that the batched route took as single commands, and `others` the rest.
+        """
+        excess = max(0, self._stats.reads - self._block_end)  # requests that arrive together extend the block
+        weight = self._block_size + excess
+        self._start_block(self._block_end + excess)
+        index = int(self._random.random() * (len(single) + len(others)))
+        if index < len(single):
+            connection, _, args = single[index]
+            commands = [args]
+        elif others:
+            connection, commands, _ = others[index - len(single)]
+        else:  # a bug in parsing has closed the only connection
             return
-        connection, commands = self._random.choice(requests)
         if (kind := _kind_of(connection, commands)) is None:
             return
         # A busy event loop leaves a request in its socket.

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from statistics import median
+from unittest.mock import patch
 
 import pytest
 
 from respkv.server.metrics.request_latency import RECENT_S, UNANSWERED_MAX
+from tests.sim import cold
 from tests.sim.cluster import Sim
 
 SYNC_S = 0.03
@@ -140,6 +142,49 @@ def test_a_sample_counts_for_the_requests_that_it_stands_for():
                 client.send("GET k")
             sim.run(0.005)
         assert 800 < counted(sim, "a", "read") < 1200
+
+
+def test_the_percentiles_follow_bursts_between_the_requests_of_a_steady_client():
+    with Sim(nodes=1) as sim:
+        steady, others, waits_s = sim.connect("a"), [sim.connect("a") for _ in range(40)], []
+        for _ in range(10):
+            for _ in range(10):
+                sim.run(0.03)
+                waits_s.append(timed(sim, steady, "INCR n"))
+            steady("CLIENT PAUSE 100 WRITE")
+            began_at = sim.world.now
+            for client in others:
+                client.send("INCR n")
+            for client in others:
+                client.replies(1)
+                waits_s.append(sim.world.now - began_at)
+        assert median(waits_s) > 0.09
+        assert reported_s(sim, "a", "write") == pytest.approx(median(waits_s), rel=0.15)
+        assert counted(sim, "a", "write") == pytest.approx(len(waits_s), rel=0.2)
+
+
+def test_a_parked_read_is_measured_instead_of_the_request_after_it():
+    with Sim(nodes=1) as sim:
+        client = sim.connect("a")
+        client.pipeline(*(f"SET k{number} v" for number in range(30)))
+        cold.set_latency(sim, 0.01)
+        sim.wait_caught_up()
+        cold.evict(sim, page_bytes=1)
+        for number in range(30):
+            assert timed(sim, client, f"GET k{number}") >= 0.01
+            client("PING")
+        assert counted(sim, "a", "read") == pytest.approx(30, rel=0.35)
+        assert reported_s(sim, "a", "read") == pytest.approx(0.01, rel=0.25)
+
+
+def test_a_burst_takes_few_samples():
+    with Sim(nodes=1) as sim:
+        client, latency = sim.connect("a"), sim["a"].core.server.timekeeper.requests
+        sim.run(0.1)
+        with patch.object(latency, "sample", wraps=latency.sample) as sample:
+            for _ in range(128):
+                client("GET k")
+        assert 1 < sample.call_count < 16
 
 
 def test_the_round_trip_tells_a_slow_follower_from_a_fast_one():

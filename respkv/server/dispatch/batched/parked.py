@@ -44,7 +44,7 @@ class ParkedReads:
         return True
 
     def reads_of(self, connections: list[Connection]) -> list[UnpipelinedRead]:
-        return [self._reads[connection] for connection in connections if connection.is_parked]
+        return list(filter(None, map(self._reads.get, connections)))
 
     def take_due(self) -> list[UnpipelinedRead]:
         reads = [self._reads.pop(connection) for connection in self.due if connection in self._reads]
