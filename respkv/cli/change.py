@@ -14,7 +14,7 @@ from rich.table import Table
 from respkv.admin.changes import ChangeClient, describe_progress, describe_step
 from respkv.admin.client import ClientError, is_transient
 from respkv.cli.credentials import with_login_hint
-from respkv.cli.output import ask, cell, console, message, print_error, say
+from respkv.cli.output import Fitted, ask, cell, console, message, print_error, say
 from respkv.cli.status import describe_downtime
 from respkv.config import ConfigError
 from respkv.config.load import CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET
@@ -230,8 +230,8 @@ def run_status(client: ChangeClient, *, as_json: bool) -> int:
         print(msgspec.json.format(msgspec.json.encode(status)).decode())
         return 0
     out = console()
-    out.print(_nodes_table(status))
-    out.print(_shards_table(status))
+    out.print(Fitted(_nodes_table(status)))
+    out.print(Fitted(_shards_table(status)))
     for line in _summary(status):
         say(line)
     return 0

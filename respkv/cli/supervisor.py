@@ -32,7 +32,7 @@ from respkv import health
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.admin.overview import NodeStatus, find_leaders
 from respkv.cli import banner
-from respkv.cli.output import console, message
+from respkv.cli.output import Fitted, console, message
 from respkv.cli.process import running_pid
 from respkv.cluster.map import ClusterMap
 from respkv.config import Cluster, Config, ConfigError, options
@@ -456,7 +456,7 @@ def print_block(processes: list[Process], text: str) -> None:
         table.add_row(process.name, f"{node.host}:{node.port}", f"{node.host}:{node.cluster_port}", state)
     with _output():
         print()
-        console().print(table)
+        console().print(Fitted(table))
         print(f"\nData, configuration and logs are in {printable(processes[0].directory.parent)}.\n\n{text}\n")
 
 

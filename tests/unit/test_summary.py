@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from respkv.admin.client import Address, parse_info
 from respkv.admin.overview import NodeStatus
 from respkv.admin.sample import CROSS_SHARD_COUNTERS
 from respkv.admin.summary import summarize
+from respkv.cli import change as change_command
 from respkv.cli import main, top
 from respkv.cli import status as status_command
 from respkv.cluster.topology import redis_id
@@ -499,3 +501,15 @@ def test_the_remedy_for_a_relayed_report_fits_its_cause(error: str, remedy: str)
     nodes[1].direct_error = error
     [warning] = summarize(nodes).warnings
     assert f"({error}): {remedy}" in warning
+
+
+def test_change_status_shows_long_addresses_in_80_columns(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    node = member(1, "respkv-0.respkv-headless.production.svc.cluster.local", zone="a")
+    monkeypatch.setattr("rich.console.Console.is_terminal", True)
+    monkeypatch.setenv("COLUMNS", "80")
+    change_command.run_status(Mock(status=lambda: status([node], [shard(0, "n1")])), as_json=False)
+    text = capsys.readouterr().out
+    assert node.address in text
+    assert "…" not in text
