@@ -268,10 +268,12 @@ def test_the_first_caching_client_is_told_of_an_entry_that_is_applied_beside_an_
         assert caching("PING") == [b"invalidate", [b"k"]]
 
 
+@finds("log_awaited_past_deadline")
 def test_an_execution_that_waits_for_the_log_times_out_as_not_applied():
     with Sim(cluster_timeout_ms=300) as sim:
         acks, first, waiting = suspend_behind(sim, "INCR k")
         assert (first.outcomes(), waiting.outcomes()[-1]) == (["TIMEOUT"], "CLUSTERDOWN")
+        assert sim.handle("a").leads
         acks.release()
         sim.wait_caught_up()
         assert sim.call(sim.leader(), "EXISTS other") == 0

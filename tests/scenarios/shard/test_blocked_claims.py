@@ -7,6 +7,7 @@ import pytest
 from respkv.shard.state.executor import Executor
 from tests.scenarios.shard.support import last_index
 from tests.sim.cluster import Sim
+from tests.sim.mutations import finds
 
 LATE_S = 0.15  # a tick, and the commit
 
@@ -61,11 +62,13 @@ def test_a_worker_waits_without_any_work_until_the_job_is_idle(sim, name):
     assert sim.call("a", "XPENDING jobs g")[3] == [[b"w", b"1"]]
 
 
-def test_the_stream_may_be_in_another_database(sim):
-    worker = sim.connect("b")
-    worker.pipeline("SELECT 3", "XADD s 1 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g dead STREAMS s >")
-    worker.send("XREADGROUP GROUP g w BLOCK 0 CLAIM 1000 STREAMS s >")
-    assert_claims(worker)
+@finds("claim_time_ignored")
+def test_the_stream_may_be_in_another_database():
+    with Sim() as sim:
+        worker = sim.connect("b")
+        worker.pipeline("SELECT 3", "XADD s 1 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g dead STREAMS s >")
+        worker.send("XREADGROUP GROUP g w BLOCK 0 CLAIM 1000 STREAMS s >")
+        assert_claims(worker)
 
 
 @pytest.mark.parametrize("name", "bd")

@@ -11,6 +11,7 @@ from respkv.keyspace.write_txn import WriteTxn
 from respkv.server.events.notify import ShardObserver
 from respkv.shard.pipeline import ahead
 from respkv.shard.pipeline.ahead import EntriesInFlight
+from respkv.shard.pipeline.execution import Execution, State
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.pipeline.proposer import Proposer
 from respkv.shard.state.machine import Machine
@@ -164,6 +165,14 @@ def replaced_pages_kept(replace: Replace) -> None:
 @mutation("a batch that has seen a key in flight expire gets no entry")
 def expiry_in_flight_not_logged(replace: Replace) -> None:
     replace(Changes, "has_expired", lambda *_: False)
+
+
+@mutation("an execution that waits for the log never times out")
+def log_awaited_past_deadline(replace: Replace) -> None:
+    @wrap(replace, Execution, "tick")
+    def tick(original: Any, self: Execution) -> None:
+        if self.state is not State.AWAITS_LOG:
+            original(self)
 
 
 @mutation("an execution runs ahead of flushes and internal records")

@@ -612,6 +612,11 @@ def waiters_not_registered_again(replace: Replace) -> None:
     replace(BlockedClients, "register_again", lambda self: None)
 
 
+@mutation("only a write wakes a client that waits to claim an idle stream entry")
+def claim_time_ignored(replace: Replace) -> None:
+    replace(WaitQueues, "has_idle_entries", lambda self, now_ms: False)
+
+
 # --- directories ---
 
 
