@@ -8,7 +8,7 @@ from respkv.tunables import Tunables
 from tests.scenarios.safety.cross_shard import STEP_S, X0, X1, X2, Y1, begin, commit_without_telling_b, three_shards
 from tests.sim.mutations import finds
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("replica_counts")
 
 INCR_BOTH = ("MULTI", f"INCR {X1}", f"INCR {X2}", "EXEC")
 

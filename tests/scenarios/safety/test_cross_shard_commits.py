@@ -4,10 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenarios.safety.cross_shard import X0, X1, X2, Y1, begin, commit_without_telling_b, three_shards
+from respkv.shard.cross_shard.messages import CoordinatorAlive
+from tests.scenarios.safety.cross_shard import (
+    X0,
+    X1,
+    X2,
+    Y1,
+    begin,
+    commit_without_telling_b,
+    slow_commits,
+    three_shards,
+)
 from tests.sim.mutations import finds
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("replica_counts")
 
 INCR_BOTH = ("MULTI", f"INCR {X0}", f"INCR {X1}", "EXEC")
 
@@ -17,7 +27,7 @@ INCR_BOTH = ("MULTI", f"INCR {X0}", f"INCR {X1}", "EXEC")
 @finds("round_begins_early")
 def test_a_round_waits_for_a_write_in_flight():
     with three_shards() as sim:
-        sim.slow_disk("b", 0.2)
+        slow_commits(sim, "b", 0.2)
         writer = begin(sim, "b", f"INCR {X1}")
         assert (sim.send("a", *INCR_BOTH).outcomes()[-1], writer.reply()) == ([1, 2], 1)
 
@@ -39,7 +49,7 @@ def test_a_new_leader_settles_a_stored_intent_before_its_first_write():
         outcome = commit_without_telling_b(sim, f"MSET {X0} 1 {X1} 1")
         sim.kill("b")
         outcome.discard()
-        sim.slow_disk("b", 0.2)
+        slow_commits(sim, "b", 0.2)
         sim.start("b")
         sim.run_until(lambda: sim["b"].accepts_clients and sim.replica("b", 1).group.leader, "b leads again")
         assert not sim.replica("b", 1).group.readable
@@ -50,7 +60,7 @@ def test_a_new_leader_settles_a_stored_intent_before_its_first_write():
 def test_continuous_rounds_do_not_starve_a_single_shard_write():
     """Each round reaches `b` before the previous one is settled."""
     with three_shards() as sim:
-        sim.slow_disk("b", 0.02)
+        slow_commits(sim, "b", 0.02)
         for step in range(50):
             sim.send("a", *INCR_BOTH)
             sim.run(0.01)
@@ -65,7 +75,7 @@ def test_continuous_rounds_do_not_starve_a_single_shard_write():
 @finds("prepared_before_commit", "decision_before_prepare")
 def test_a_commit_waits_for_a_slow_prepare():
     with three_shards() as sim:
-        sim.slow_disk("b", 0.2)
+        slow_commits(sim, "b", 0.2)
         assert [sim.call("a", f"MSET {X0} 1 {X1} 1"), sim.call("b", f"GET {X1}")] == [b"OK", b"1"]
 
 
@@ -73,7 +83,7 @@ def test_a_commit_waits_for_a_slow_prepare():
 def test_participants_learn_no_outcome_while_the_decision_is_in_flight():
     """Node `b` loses its link to the coordinator meanwhile, and asks for the outcome."""
     with three_shards() as sim:
-        sim.slow_disk("a", 0.5)
+        slow_commits(sim, "a", 0.5)
         writer = begin(sim, "a", f"MSET {X0} 1 {X1} 1 {X2} 1")
         reader = begin(sim, "c", f"GET {X2}")
         assert (reader.has_reply, sim.call("a", f"GET {X0}")) == (False, b"0")
@@ -81,12 +91,26 @@ def test_participants_learn_no_outcome_while_the_decision_is_in_flight():
         assert [writer.reply(), reader.reply(), sim.call("b", f"GET {X1}")] == [b"OK", b"1", b"1"]
 
 
+@finds("abandoned_while_preparing")
+def test_a_participant_whose_intent_is_in_flight_does_not_give_up_on_a_silent_coordinator():
+    """Its reply still reaches the coordinator, which commits."""
+    with three_shards() as sim:
+        slow_commits(sim, "b", 1.5)
+        writer = sim.send("a", f"MSET {X0} 1 {X1} 1")
+        sim.run_until("prepare_proposed", on="b")
+        keepalives = sim.hold(CoordinatorAlive.__struct_config__.tag, targets="b")
+        sim.run_until("prepare_committed", on="b")
+        assert keepalives.messages
+        sim.repair_disk("b")
+        assert [writer.reply(), sim.call("b", f"GET {X1}")] == [b"OK", b"1"]
+
+
 def outlast_patience_of_b(sim, *commands):
     """Starts a round that `c` delays. Node `b` executes its first request and then hears nothing, so it may give up.
 
     Returns the round's client, that of a later `SET X1 10`, and the holds of the messages to and from `b`.
     """
-    sim.slow_disk("c", 2.0)
+    slow_commits(sim, "c", 2.0)
     begin(sim, "c", f"SET {X2} 1")
     client = begin(sim, "a", *commands)
     sim.repair_disk("c")

@@ -9,7 +9,7 @@ from respkv.tunables import Tunables
 from tests.scenarios.safety.cross_shard import STEP_S, X0, X1, X2, Y1, begin, commit_without_telling_b, three_shards
 from tests.sim.mutations import finds
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("replica_counts")
 
 # -- locked keys
 
@@ -49,6 +49,19 @@ def test_a_read_that_names_no_keys_waits_for_the_intent():
 @finds("flush_locks_nothing")
 def test_a_prepared_flushall_locks_all_keys():
     assert read_while_prepared(f"GET {X1}", write="FLUSHALL") == [None, None]
+
+
+@finds("locks_of_previous_round")
+def test_a_round_locks_its_own_keys_and_not_those_of_the_previous_round():
+    with three_shards() as sim:
+        sim.call("b", f"SET {Y1} 0")
+        for written, other in ((X1, Y1), (Y1, X1)):
+            outcome = commit_without_telling_b(sim, f"MSET {X0} new {written} new")
+            locked, free = sim.send("b", f"GET {written}"), begin(sim, "b", f"EXISTS {other}")
+            was_free = free.has_reply
+            outcome.release()
+            assert (locked.reply(), was_free) == (b"new", True)
+            sim.run(STEP_S)
 
 
 # -- reads without locks

@@ -125,6 +125,18 @@ def test_a_lost_leadership_discards_the_pages_of_all_entries_in_flight():
         assert [sim.call("a", f"LRANGE {key} 0 -1") for key in "kj"] == [[b"a"], [b"a"]]
 
 
+@finds("expiry_in_flight_cached")
+def test_the_read_cache_does_not_keep_an_expiry_whose_entry_is_lost():
+    with Sim() as sim:
+        sim.call("a", ["SET", "k", "v" * 2000])
+        sim.call("a", "APPEND k w")  # a string with a delta is loaded only when a command needs its value
+        sim.restart("a")
+        sim.wait_ready()
+        lose_entries(sim, "PEXPIRE k 9000", "GETEX k")
+        sim.run(9)
+        assert (sim.call("a", "GET k"), sim.call("a", "TTL k")) == (b"v" * 2000 + b"w", -1)
+
+
 @finds("replaced_pages_kept")
 def test_a_list_does_not_reappear_when_the_string_that_replaces_it_gets_an_expiry():
     with Sim() as sim:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
+from respkv.keyspace.ahead import AheadView
 from respkv.keyspace.changes import Changes
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.db import Db
+from respkv.keyspace.view import ReadView
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.server.events.notify import ShardObserver
 from respkv.shard.pipeline import ahead
@@ -160,6 +163,14 @@ def replaced_pages_kept(replace: Replace) -> None:
             self.pages.expiry_changed[key] = root
 
     replace(Db, "_keep_pages", keep_pages)
+
+
+@mutation("a string enters the read cache with the expiry of an entry in flight")
+def expiry_in_flight_cached(replace: Replace) -> None:
+    @wrap(replace, ReadView, "_load_string")
+    def load_string(original: Any, self: ReadView, *args: Any) -> Any:
+        with patch.object(self, "_in_flight", AheadView(self._engine)):
+            return original(self, *args)
 
 
 @mutation("a batch that has seen a key in flight expire gets no entry")

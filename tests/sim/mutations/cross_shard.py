@@ -135,6 +135,15 @@ def flush_locks_nothing(replace: Replace) -> None:
     replace(Locks, "covers", lambda self, key: key in self.intent.writes.keys)
 
 
+@mutation("a round locks the keys of the previous one")
+def locks_of_previous_round(replace: Replace) -> None:
+    @wrap(replace, Locks, "refresh")
+    def refresh(original: Any, self: Locks) -> None:
+        keys = self._keys
+        original(self)
+        self._keys = keys
+
+
 # --- reads without locks ---
 
 
@@ -215,6 +224,15 @@ def abort_after_decision(replace: Replace) -> None:
         if self._decided is not None:
             self._decided.abort()
         original(self, peer)
+
+
+@mutation("a participant abandons a round whose intent it has proposed")
+def abandoned_while_preparing(replace: Replace) -> None:
+    @wrap(replace, Participant, "_abandon_unprepared")
+    def abandon(original: Any, self: Participant, part: Any) -> None:
+        original(self, part)
+        if part.phase is Phase.PREPARING:
+            self._learn(part, False)
 
 
 # --- outcomes ---
