@@ -31,6 +31,7 @@ _METRES: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _METRES_MAX: Final = 1e9  # exceeds any distance on Earth
 _BATCH_MEMBERS: Final = 1000
 _DENSE_MEMBERS: Final = 32  # in the centre cell; fewer take less time to read than to exclude
+_FEW_MEMBERS: Final = 128  # reading this many takes about as long as a best-first search
 _STEP_MEMBERS_MIN: Final = 16  # reading this many members takes about as long as dividing their cell
 
 _geo_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo")
@@ -259,7 +260,9 @@ class _Search:
         assert shape is not None
         ranges, descends = geohash.ranges(center, shape), self.order == b"DESC"
         selects = bool(self.count) and not self.takes_any
-        if selects:
+        if selects and not descends and (spans := _few_nearest(value, ranges, center, shape, self.count)):
+            matches = iter(sorted(_matches(value, spans, center, shape), key=lambda each: each.distance))
+        elif selects:
             step = min(max(_STEP_MEMBERS_MIN, self.count // 4), _BATCH_MEMBERS)
             matches = _by_distance(value, ranges, center, shape, step, descends=descends)
         else:
@@ -320,6 +323,24 @@ def _in_redis_order(
         ranges = geohash.narrowed(ranges, center, shape.radius)
         return _matches(value, (_positions(value, *each) for each in ranges), center, shape)
     return _matches(value, chain([central], (_positions(value, *each) for each in ranges[1:])), center, shape)
+
+
+def _few_nearest(
+    value: SortedSetValue, ranges: list[tuple[int, int]], center: Point, shape: Shape, count: int
+) -> list[range] | None:
+    """Returns a few positions that include the `count` nearest members, if those are as near as in a populated area.
+
+    Any `count` matches limit the distance of the nearest, and those with close scores tend to be near.
+    """
+    central, at = _positions(value, *ranges[0]), value.position((geohash.score_of(center), b""))
+    if len(central) < max(_DENSE_MEMBERS, 4 * count):
+        return None
+    around = range(max(central.start, at - count), min(central.stop, at + count))
+    distances = sorted(each.distance for each in _matches(value, [around], center, shape))
+    if len(distances) < count:
+        return None
+    spans = [_positions(value, *each) for each in geohash.narrowed(ranges, center, distances[count - 1])]
+    return spans if sum(map(len, spans)) <= _FEW_MEMBERS + 16 * count else None
 
 
 def _by_distance(
