@@ -6,14 +6,17 @@ It changes only the archiver's own timeline and those that it continues. Any oth
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import wait
+from functools import partial
 from itertools import groupby
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 import structlog
 
 from respkv.admin.backup.catalog import Base
+from respkv.admin.backup.destination import in_background
 from respkv.admin.backup.listing import Listing, LogObject, consecutive, is_followed_by
 from respkv.admin.backup.objects import Archive, BadObject, Retention, log_name
 from respkv.admin.backup.timelines import last_numbers, read_timelines
@@ -28,6 +31,9 @@ LOG_BYTES_MIN: Final = 256 << 20
 """A base copy is due when the log after it is larger than it, and than this."""
 SHORTENING_DELAY_US: Final = 86400 * 10**6
 _RIVAL_S: Final = 90.0  # longer than any archiver's interval
+_REQUESTS_IN_FLIGHT: Final = 8
+
+T = TypeVar("T")
 
 
 def next_retention(previous: Retention | None, period_us: int, now_us: int) -> Retention:
@@ -194,7 +200,7 @@ class Upkeep:
         """Replaces small log objects by larger ones. A reader finds either, because the parts are deleted last."""
         for parts in merges(self._series(), self._timeline):
             try:
-                contents = [self._archive.read_log(part.name) for part in parts]
+                contents = _for_each(self._archive.read_log, parts)
             except BadObject as bad:
                 self._note(bad)
                 continue
@@ -204,8 +210,17 @@ class Upkeep:
                 msgspec.structs.replace(contents[-1][0], flushes=flushes),
                 [block for _, blocks in contents for block in blocks],
             )
-            for part in parts:
-                self._archive.destination.delete(part.name)
+            _for_each(self._archive.destination.delete, parts)
+
+
+def _for_each(request: Callable[[str], T], logs: list[LogObject]) -> list[T]:
+    """Overlaps the requests. One by one, they would take longer than the archiver took to store the objects."""
+    results: list[T] = []
+    for start in range(0, len(logs), _REQUESTS_IN_FLIGHT):
+        pending = [in_background(partial(request, each.name)) for each in logs[start : start + _REQUESTS_IN_FLIGHT]]
+        wait(pending)
+        results += [each.result() for each in pending]
+    return results
 
 
 def merges(all_series: list[list[LogObject]], current_timeline: int) -> Iterator[list[LogObject]]:

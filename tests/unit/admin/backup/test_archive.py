@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import zlib
 
 import pytest
@@ -256,6 +257,22 @@ def test_merging_keeps_every_block_and_flush_wherever_it_is_interrupted(archive)
     listing = Listing.of(archive)
     assert [each[1:3] for each in listing.logs] == [(1, 63), (64, 127), (128, 128), (129, 129), (130, 130)]
     assert not listing.superseded
+
+
+@pytest.mark.parametrize("request_", ["read", "delete"])
+def test_merging_overlaps_its_requests(archive, monkeypatch, request_):
+    def overlapping(name, *args):
+        if name in first_parts:
+            both.wait(timeout=30)
+        return original(name, *args)
+
+    write_logs(archive, range(1, 66))
+    write_base(archive, 1)
+    upkeep, original = surveyed(archive), getattr(archive.destination, request_)
+    first_parts, both = (log_name(1, 1, 1), log_name(1, 2, 2)), threading.Barrier(2)
+    monkeypatch.setattr(archive.destination, request_, overlapping)
+    upkeep.merge()
+    assert [each[1:3] for each in Listing.of(archive).logs] == [(1, 63), (64, 64), (65, 65)]
 
 
 def test_a_month_needs_under_a_thousand_objects():
