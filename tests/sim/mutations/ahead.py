@@ -64,7 +64,7 @@ def answered_before_earlier_entries(replace: Replace) -> None:
             _answer_at_once(self, batches)
 
 
-@mutation("a write that changes nothing is answered before the entries that it saw", kinds=("string",), **_BUSY)
+@mutation("a write that changes nothing is answered before the entries that it saw", seed=2, kinds=("string",), **_BUSY)
 def unlogged_before_earlier_entries(replace: Replace) -> None:
     @wrap(replace, Proposer, "_skip_entry")
     def skip_entry(original: Any, self: Proposer, machine: Machine, batches: list, *rest: Any) -> bool:
