@@ -13,6 +13,7 @@ from respkv.storage.fetching import CACHED_S_MAX
 from respkv.system.fetch_pool import HUNG_AFTER_S, FetchPool
 from tests.sim.caches import KernelCache, inode_of
 from tests.sim.checks import blocking_reads
+from tests.sim.checks.catalog import Check
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -97,6 +98,7 @@ class DiskReads:
     def _check_blocking_read(self) -> None:
         world, stack = self._node.world, blocking_reads.call_stack()
         self.blocked += 1
+        world.checks[Check.BLOCKING_READS] += 1
         if listed := blocking_reads.listed_as(stack, self.places):
             self.counts.blocking[listed] += 1
             world.event_log.counts[f"blocking read: {listed}"] += 1

@@ -1,4 +1,7 @@
-"""The parameters that a seed selects: the shape of the cluster, its speed, its workload and its faults."""
+"""The parameters that a seed selects: the shape of the cluster, its speed, its workload and its faults.
+
+A *feature* is a kind of fault, workload or setting that a seed either has or lacks.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import math
 import random
 import string
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from respkv.config import Config
 from respkv.tunables import Tunables
@@ -64,6 +67,7 @@ LOST_COPIES = {"corrupt copies": 0.3, "corrupt headers": 0.01}
 # Added to these weights in the seeds with costly commands, which need a cluster that serves for most of the time.
 OVERLOAD_FAULTS = {"heal": 10.0, "start": 10.0, "transfer": 4.0, "flaky link": 2.0}
 
+FAMILY_SEEDS = 100_000_000
 CHANGES_FROM = 100_000_000  # the first seed that changes members
 CROSS_SHARD_FROM = 200_000_000  # the first seed with the cross-shard workload
 MIGRATIONS_FROM = 300_000_000  # the first seed that adds and removes shards
@@ -82,6 +86,71 @@ SLOW_LINKS_FROM = 1_000_000_000  # the first of those seeds with large responses
 ORDER_FROM = 1_100_000_000  # the first seed that checks a connection's order
 OVERLOAD_FROM = 1_200_000_000  # the first seed in which commands take time
 READ_BURSTS_FROM = 1_300_000_000  # the first seed that may have simultaneous MGETs
+STABLE_LEADER_FROM = 1_400_000_000  # the first seed in which only a follower's links fail
+ALL_FEATURES_FROM = 1_500_000_000  # the first seed after the families
+
+
+class Feature(NamedTuple):
+    """All seeds of `family` have the feature, and `share` of the higher ones, but none below `shared_from`."""
+
+    share: float
+    family: range = range(0)
+    shared_from: int = 0
+
+
+def _family(first: int, count: int = FAMILY_SEEDS) -> range:
+    return range(first, first + count)
+
+
+FEATURES = {
+    "sends any size": Feature(0.85),
+    "transactions": Feature(0.3),
+    "large values": Feature(0.25),
+    "skewed clients": Feature(0.2),
+    "one wrong clock": Feature(0.33),
+    "frozen clocks": Feature(0.5),  # of the seeds with readindex
+    "long values": Feature(0.15),
+    "legacy journals": Feature(0.11),
+    "bad disk": Feature(0.09),
+    "inline sync": Feature(0.38),
+    "idle journal": Feature(0.2),
+    "small spool": Feature(0.3),
+    "small page cache": Feature(0.33),
+    "scripts": Feature(0.17),
+    "collections": Feature(0.25),
+    "small pages": Feature(0.5),  # of the seeds with collections
+    "mistakes": Feature(0.15),
+    "changes": Feature(0.47, _family(CHANGES_FROM)),
+    "cross-shard": Feature(0.37, _family(CROSS_SHARD_FROM, 2 * FAMILY_SEEDS)),
+    "migrations": Feature(0.57, _family(MIGRATIONS_FROM)),  # of the cross-shard seeds
+    "missed gate": Feature(0.5),  # of the seeds with migrations
+    "degraded nodes": Feature(0.3, _family(DEGRADED_FROM)),
+    "cut link": Feature(0.1, _family(CUT_LINK_FROM)),
+    "full disks": Feature(0.16, _family(FULL_DISK_FROM)),
+    "corruption": Feature(0.22, _family(CORRUPTION_FROM)),
+    "read cache": Feature(0.2),  # of the seeds with corruption
+    "lost copies": Feature(0.25, range(LOST_BLOCKS_FROM, COMBINED_FROM)),  # likewise
+    "rocksdb": Feature(0.34, range(ROCKSDB_FROM, LOST_COPIES_FROM), shared_from=COMBINED_FROM),
+    "mixed engines": Feature(0.25),  # of the seeds with RocksDB
+    "cold reads": Feature(0.5, _family(COLD_FROM)),
+    "slow links": Feature(0.25, _family(SLOW_LINKS_FROM)),
+    "client tasks": Feature(0.3, _family(ORDER_FROM)),
+    "ordered pipelines": Feature(0.5),  # of the seeds with client tasks
+    "notifications": Feature(0.6),  # likewise
+    "overload": Feature(0.5, _family(OVERLOAD_FROM)),
+    "pairs": Feature(0.4),  # of the seeds with overload
+    "read bursts": Feature(0.5, shared_from=READ_BURSTS_FROM),  # of the seeds with strings across shards
+    "stable leader": Feature(0.04, _family(STABLE_LEADER_FROM)),
+}
+
+
+def has(seed: int, feature: str) -> bool:
+    """Each feature has its own generator, so features are independent, and a new one changes no other."""
+    share, family, shared_from = FEATURES[feature]
+    if seed < max(family.stop, shared_from):
+        return seed in family
+    return random.Random(f"has {feature} {seed}").random() < share
+
 
 # The client tasks of those seeds (`tests.sim.workloads.connection_order`).
 MESSAGE_TASKS = ("writer", "writer", "subscriber", "subscriber", "poller")
@@ -153,6 +222,7 @@ class Parameters:
     value_bytes: tuple[int, ...] = (1,)
     cache_bytes: int = 1 << 14  # the read cache
     keydir: tuple[tuple[str, int], ...] = ()  # one of `KEYDIRS`
+    limits_pages: bool = False  # few pages of collections stay in memory
     mib: int = 1 << 20  # replaces 1 MiB as the unit in which large values are chunked
     page_items: int = 512  # items per page of a collection
     kinds: tuple[str, ...] = ("string", "string", "counter", "append", "group")
@@ -302,52 +372,58 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         steps=rng.choice((10, 20, 30)),
         step_s=rng.choice((0.2, 0.5, 1.0)),
         faults=faults,
-        sends_any_size=seed % 7 != 6,
+        sends_any_size=True,
     )  # fmt: skip
-    if rng.random() < 0.05:
-        parameters = replace(parameters, leader_stays=True)
-    if not bias and rng.random() < 0.3:
-        parameters = replace(parameters, kinds=(*parameters.kinds, "transaction"), watch_delay_s=rng.choice((0.0, 0.3)))
-    if not bias and rng.random() < 0.25:
-        parameters = replace(parameters, **LARGE_VALUES)
-    if not bias and seed % 5 == 0:
-        parameters = replace(parameters, busy_per_s=2.0, skewed_clients=True)
-    if not bias and seed % 3 == 0:
-        parameters = replace(parameters, one_wrong_clock=True, drift=0.0)
-    if not bias and parameters.read_mode == "readindex" and seed % 2:
-        parameters = replace(parameters, clocks_freeze=True)
-    if not bias and seed % 7 == 3:
-        parameters = replace(parameters, kinds=(*parameters.kinds, "long"))
-    if not bias and seed % 9 == 4:
-        parameters = replace(parameters, inherits=True)
-    if not bias and (seed % 11 == 6 or corrupts(seed)):
-        parameters = replace(parameters, cache_bytes=0, faults=parameters.faults | {"corruption": 5.0})
-    if not bias and seed % 8 in {4, 5, 7}:
-        parameters = replace(parameters, inline_sync=True)
-    if not bias:
-        parameters = replace(parameters, journal_idles=seed % 10 in {1, 2}, keydir=KEYDIRS[seed % 17 % 3])
-        parameters = replace(parameters, spool_data_multiple=1.0 if seed % 13 < 4 else 100.0)
-        parameters = _with_overload(_with_client_tasks(_with_other_families(parameters, seed), seed), seed)
-        parameters = _with_read_bursts(parameters, seed)
     if bias:
-        merged = dict(bias)
-        if "faults" in bias:
-            merged["faults"] = parameters.faults | bias["faults"]
-        parameters = replace(parameters, **merged)
+        parameters = replace(parameters, **bias | {"faults": faults | bias.get("faults", {})})
+    else:
+        parameters = _with_other_families(_with_variations(parameters, seed), seed)
+        parameters = _with_read_bursts(_with_overload(_with_client_tasks(parameters, seed), seed), seed)
     return _with_stable_leader(parameters) if parameters.leader_stays else parameters
 
 
+def _with_variations(parameters: Parameters, seed: int) -> Parameters:
+    """Adds the features that seeds of every family may have."""
+    rng = random.Random(f"variations {seed}")
+    if has(seed, "transactions"):
+        parameters = replace(parameters, kinds=(*parameters.kinds, "transaction"), watch_delay_s=rng.choice((0.0, 0.3)))
+    if has(seed, "large values"):
+        parameters = replace(parameters, **LARGE_VALUES)
+    if has(seed, "skewed clients"):
+        parameters = replace(parameters, busy_per_s=2.0, skewed_clients=True)
+    if has(seed, "one wrong clock"):
+        parameters = replace(parameters, one_wrong_clock=True, drift=0.0)
+    if has(seed, "long values"):
+        parameters = replace(parameters, kinds=(*parameters.kinds, "long"))
+    if has(seed, "bad disk") or has(seed, "corruption"):
+        parameters = replace(parameters, cache_bytes=0, faults=parameters.faults | {"corruption": 5.0})
+    return replace(
+        parameters,
+        sends_any_size=has(seed, "sends any size"),
+        clocks_freeze=parameters.read_mode == "readindex" and has(seed, "frozen clocks"),
+        inherits=has(seed, "legacy journals"),
+        inline_sync=has(seed, "inline sync"),
+        journal_idles=has(seed, "idle journal"),
+        limits_pages=has(seed, "small page cache"),
+        spool_data_multiple=1.0 if has(seed, "small spool") else 100.0,
+        keydir=rng.choice(KEYDIRS),
+    )
+
+
 def _with_other_families(parameters: Parameters, seed: int) -> Parameters:
-    if checks_only_order(seed):
+    # Other families would leave the seeds of these two few requests.
+    if seed in FEATURES["client tasks"].family:
         return parameters
-    if OVERLOAD_FROM <= seed < OVERLOAD_FROM + CHANGES_FROM:  # other families would leave them few requests
+    if seed in FEATURES["overload"].family:
         return replace(_with_more_kinds(parameters, seed), step_s=1.0)
     return _with_slow_links(_with_cold_reads(_with_rocksdb(_with_families(parameters, seed), seed), seed), seed)
 
 
 def _with_families(parameters: Parameters, seed: int) -> Parameters:
     """Adds the workloads and faults that depend on the seed's range."""
-    if loses_copies(seed):
+    if has(seed, "stable leader"):  # the features below give leaders reasons to change
+        return replace(_with_more_kinds(parameters, seed), leader_stays=True)
+    if has(seed, "corruption") and has(seed, "lost copies"):
         return _with_lost_copies(parameters, seed)
     parameters = _with_changes(_with_mistakes(_with_more_kinds(parameters, seed), seed), seed)
     parameters = _with_migrations(_with_cross_shard_workload(parameters, seed), seed)
@@ -356,28 +432,23 @@ def _with_families(parameters: Parameters, seed: int) -> Parameters:
 
 
 def _with_more_kinds(parameters: Parameters, seed: int) -> Parameters:
-    if seed % 12 in {1, 8}:
+    if has(seed, "scripts"):
         parameters = replace(parameters, kinds=(*parameters.kinds, "script", "script"))
-    if seed % 4 == 2 and not parameters.inherits:  # version 0.1.0 had no collections
-        page_items = 4 if seed % 8 == 2 else Parameters.page_items
+    if has(seed, "collections") and not parameters.inherits:  # version 0.1.0 had no collections
+        page_items = 4 if has(seed, "small pages") else Parameters.page_items
         parameters = replace(parameters, kinds=parameters.kinds + COLLECTIONS["kinds"], page_items=page_items)
     return parameters
 
 
 def _with_mistakes(parameters: Parameters, seed: int) -> Parameters:
-    if seed % 13 not in {9, 10} or "corruption" in parameters.faults:
+    if not has(seed, "mistakes") or "corruption" in parameters.faults:
         return parameters
     return replace(parameters, mistakes=True, faults=parameters.faults | MISTAKES)
 
 
-def changes_members(seed: int) -> bool:
-    """The 100 million seeds from `CHANGES_FROM` on change members, and so do 8 in 17 of all higher ones."""
-    return seed >= CHANGES_FROM and (seed < 2 * CHANGES_FROM or seed % 17 < 8)
-
-
 def _with_changes(parameters: Parameters, seed: int) -> Parameters:
     """Adds membership changes. The simulation is longer and its workload lighter, so that several changes fit."""
-    if not changes_members(seed):
+    if not has(seed, "changes"):
         return parameters
     rng = random.Random(f"changes {seed}")
     if "corruption" in parameters.faults:  # a corrupt replica needs two others
@@ -395,7 +466,6 @@ def _with_changes(parameters: Parameters, seed: int) -> Parameters:
         request_s=rng.choice((0.3, 1.0)),
         aimed=rng.choice((0.02, 0.05, 0.15)),
         faults=parameters.faults | {"nothing": rng.choice((6.0, 80.0)), "heal": 14.0, "start": 18.0},
-        leader_stays=False,
         one_wrong_clock=False,  # it takes three nodes to outvote a clock
         clients=min(parameters.clients, 4),
         think_s=rng.choice((0.05, 0.2, 0.5)),
@@ -405,14 +475,9 @@ def _with_changes(parameters: Parameters, seed: int) -> Parameters:
     )
 
 
-def crosses_shards(seed: int) -> bool:
-    """The 200 million seeds from `CROSS_SHARD_FROM` on have the cross-shard workload, and so do 7 in 19 higher ones."""
-    return seed >= CROSS_SHARD_FROM and (seed < MIGRATIONS_FROM + CHANGES_FROM or seed % 19 < 7)
-
-
 def _with_cross_shard_workload(parameters: Parameters, seed: int) -> Parameters:
     """Replaces the workload with `workloads.cross_shard_workload`, and adds faults aimed at the steps of a round."""
-    if not crosses_shards(seed):
+    if not has(seed, "cross-shard"):
         return parameters
     rng = random.Random(f"cross-shard {seed}")
     kinds = rng.sample(("string", "string", "counter", "expiring", "hash", "list", "list"), rng.choice((1, 2, 4)))
@@ -435,18 +500,12 @@ def _with_cross_shard_workload(parameters: Parameters, seed: int) -> Parameters:
         faults=faults,
         steps=min(parameters.steps, 20),
         inherits=False,
-        leader_stays=False,
     )
-
-
-def moves_slots(seed: int) -> bool:
-    """The 100 million seeds from `MIGRATIONS_FROM` on add and remove shards, and so do 4 in 19 higher ones."""
-    return seed >= MIGRATIONS_FROM and (seed < MIGRATIONS_FROM + CHANGES_FROM or seed % 19 < 4)
 
 
 def _with_migrations(parameters: Parameters, seed: int) -> Parameters:
     """Adds shard changes to the cross-shard workload, and faults that are aimed at the steps of a migration."""
-    if not moves_slots(seed):
+    if not (parameters.cross_shard and has(seed, "migrations")):
         return parameters
     rng = random.Random(f"migrations {seed}")
     requests = {name: weight * rng.choice((0.5, 1, 2)) for name, weight in SHARD_REQUESTS.items()}
@@ -470,13 +529,13 @@ def _with_migrations(parameters: Parameters, seed: int) -> Parameters:
         requests={name: weight / 8 for name, weight in parameters.requests.items()} | requests,
         request_s=1.0,
         aimed=min(parameters.aimed, 0.01),
-        first_faults=("missed gate",) if seed % 2 else (),  # a random one often comes after the last handover
+        first_faults=("missed gate",) * has(seed, "missed gate"),  # a random one often follows the last handover
         faults=faults,
         steps=rng.choice((16, 24)),
         step_s=2.5,
         one_wrong_clock=False,
     )
-    if LARGE_CLUSTER_FROM <= seed < MIGRATIONS_FROM + CHANGES_FROM:
+    if LARGE_CLUSTER_FROM <= seed < DEGRADED_FROM:
         return _with_large_cluster(parameters)
     if rng.random() < 0.5:
         return replace(parameters, staging_s=0.5, kinds=(*parameters.kinds, *HIDDEN_KEY_KINDS))
@@ -484,18 +543,16 @@ def _with_migrations(parameters: Parameters, seed: int) -> Parameters:
 
 
 def _with_degraded_nodes(parameters: Parameters, seed: int) -> Parameters:
-    """Adds low disk space to the 100 million seeds from `DEGRADED_FROM` on, and to 7 in 23 higher ones."""
-    if seed < DEGRADED_FROM or (seed >= DEGRADED_FROM + CHANGES_FROM and seed % 23 >= 7):
+    if not has(seed, "degraded nodes"):
         return parameters
     faults = {name: share * sum(parameters.faults.values()) for name, share in DEGRADATION.items()}
-    return replace(parameters, degrades=True, faults=parameters.faults | faults, leader_stays=False)
+    return replace(parameters, degrades=True, faults=parameters.faults | faults)
 
 
 def _with_cut_link(parameters: Parameters, seed: int) -> Parameters:
-    """Keeps a link cut in the 100 million seeds from `CUT_LINK_FROM` on, and in 3 of 29 higher ones."""
-    if seed < CUT_LINK_FROM or (seed >= CUT_LINK_FROM + CHANGES_FROM and seed % 29 >= 3):
+    if not has(seed, "cut link"):
         return parameters
-    parameters = replace(parameters, keeps_link_cut=True, leader_stays=False)
+    parameters = replace(parameters, keeps_link_cut=True)
     if parameters.requests or parameters.inherits:  # these have chosen their own shapes
         return parameters
     nodes, shards, replicas = random.Random(f"cut link {seed}").choice(
@@ -505,30 +562,17 @@ def _with_cut_link(parameters: Parameters, seed: int) -> Parameters:
 
 
 def _with_full_disks(parameters: Parameters, seed: int) -> Parameters:
-    """Fills disks in the 100 million seeds from `FULL_DISK_FROM` on, and in 5 of 31 higher ones.
-
-    No directory is wiped or replaced, because a node needs space to start with a new one.
-    """
-    if seed < FULL_DISK_FROM or (seed >= FULL_DISK_FROM + CHANGES_FROM and seed % 31 >= 5):
+    """No directory is wiped or replaced, because a node needs space to start with a new one."""
+    if not has(seed, "full disks"):
         return parameters
     faults = {name: weight for name, weight in parameters.faults.items() if name not in DATA_LOSS | MISTAKES}
     faults |= {name: share * sum(faults.values()) for name, share in FULL_DISKS.items()}
-    return replace(parameters, fills_disks=True, faults=faults, mistakes=False, leader_stays=False)
-
-
-def corrupts(seed: int) -> bool:
-    """The 100 million seeds from `CORRUPTION_FROM` on corrupt all replicas, and so do 8 in 37 higher ones."""
-    return seed >= CORRUPTION_FROM and (seed < CORRUPTION_FROM + CHANGES_FROM or seed % 37 < 8)
-
-
-def loses_copies(seed: int) -> bool:
-    """The last 11 million of those seeds corrupt records on a majority, and so do 2 in 37 higher ones."""
-    return seed >= LOST_BLOCKS_FROM and (seed < CORRUPTION_FROM + CHANGES_FROM or seed % 37 < 2)
+    return replace(parameters, fills_disks=True, faults=faults, mistakes=False)
 
 
 def _with_corruption(parameters: Parameters, seed: int) -> Parameters:
     """Replaces the corruption of one node's live records with that of any byte on any node."""
-    if not corrupts(seed):
+    if not has(seed, "corruption"):
         return parameters
     faults = {name: weight for name, weight in parameters.faults.items() if name != "corruption"}
     faults |= {name: share * sum(faults.values()) for name, share in CORRUPTION.items()}
@@ -537,11 +581,10 @@ def _with_corruption(parameters: Parameters, seed: int) -> Parameters:
         corrupts=True,
         faults=faults,
         preloads=True,
-        cache_bytes=Parameters.cache_bytes if seed % 5 == 1 else 0,
+        cache_bytes=Parameters.cache_bytes if has(seed, "read cache") else 0,
         segment_bytes=min(parameters.segment_bytes, 8192),
         inherits=False,
         keeps_link_cut=False,
-        leader_stays=False,
         think_s=max(parameters.think_s, 0.05),
     )
 
@@ -554,30 +597,24 @@ def _with_lost_copies(parameters: Parameters, seed: int) -> Parameters:
     return replace(parameters, loses_copies=True, faults=parameters.faults | faults, kinds=kinds)
 
 
-def runs_rocksdb(seed: int) -> bool:
-    """The 10 million seeds from `ROCKSDB_FROM` on run RocksDB, and so do 14 in 41 from `COMBINED_FROM` on."""
-    return ROCKSDB_FROM <= seed < LOST_COPIES_FROM or (seed >= COMBINED_FROM and seed % 41 % 3 == 0)
-
-
 def _with_rocksdb(parameters: Parameters, seed: int) -> Parameters:
-    """Runs RocksDB on all nodes or, in a quarter of the seeds that keep a majority intact, on every second one."""
-    if not runs_rocksdb(seed) or "corruption" in parameters.faults:  # that fault finds its record in Bitcask's keydir
+    """Runs RocksDB on all nodes, or on every second one."""
+    if not has(seed, "rocksdb") or "corruption" in parameters.faults:  # that fault looks in Bitcask's keydir
         return parameters
-    is_mixed = seed % 4 == 3 and not (parameters.loses_copies or parameters.mistakes)  # directories may be swapped
+    # Mistakes swap directories.
+    is_mixed = has(seed, "mixed engines") and not (parameters.loses_copies or parameters.mistakes)
     return replace(parameters, rocksdb_nodes=string.ascii_letters[:: 2 if is_mixed else 1])
 
 
 def _with_cold_reads(parameters: Parameters, seed: int) -> Parameters:
-    """Adds cold reads to the 100 million seeds from `COLD_FROM` on, and to 22 in 43 higher ones."""
-    if seed < COLD_FROM or (seed >= COLD_FROM + CHANGES_FROM and seed % 43 % 2):
+    if not has(seed, "cold reads"):
         return parameters
     pairs = ("pair",) * random.Random(f"cold reads {seed}").choice((0, 1, len(parameters.kinds)))
     return replace(parameters, has_cold_reads=True, kinds=parameters.kinds + pairs, pipeline_max=3)
 
 
 def _with_slow_links(parameters: Parameters, seed: int) -> Parameters:
-    """Adds slow links to the 100 million seeds from `SLOW_LINKS_FROM` on, and to 12 in 47 higher ones."""
-    if seed < SLOW_LINKS_FROM or (seed >= SLOW_LINKS_FROM + CHANGES_FROM and seed % 47 >= 12):
+    if not has(seed, "slow links"):
         return parameters
     return replace(
         parameters,
@@ -588,24 +625,19 @@ def _with_slow_links(parameters: Parameters, seed: int) -> Parameters:
     )
 
 
-def checks_only_order(seed: int) -> bool:
-    """The 100 million seeds from `ORDER_FROM` on combine with no other family, which would leave them few requests."""
-    return ORDER_FROM <= seed < ORDER_FROM + CHANGES_FROM
-
-
 def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
-    """Checks a connection's order in those seeds, and in 16 of 53 higher ones."""
-    if seed < ORDER_FROM or not (checks_only_order(seed) or seed % 53 < 16) or parameters.loses_copies:
+    """Adds the tasks that check a connection's order."""
+    if not has(seed, "client tasks") or parameters.loses_copies:
         return parameters
     rng = random.Random(f"order {seed}")
     if not (parameters.requests or parameters.cross_shard or parameters.keeps_link_cut):
         parameters = replace(parameters, shards=rng.choice((1, 2, 3, 3)))
-    notifies = random.Random(f"notifications {seed}").random() < 0.6
+    notifies = has(seed, "notifications")
     return replace(
         parameters,
         tasks=MESSAGE_TASKS + CACHE_TASKS + QUEUE_TASKS + EFFECT_TASKS + ("notified subscriber",) * notifies,
         task_think_s=rng.choice((0.3, 0.6) if parameters.requests else (0.05, 0.15)),
-        options={"ordered_pipelines": seed % 2 == 0} | (NOTIFICATIONS if notifies else {}),
+        options={"ordered_pipelines": has(seed, "ordered pipelines")} | (NOTIFICATIONS if notifies else {}),
         clients=2,
         think_s=max(parameters.think_s, 0.05),
         kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),
@@ -616,8 +648,8 @@ def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
 
 
 def _with_overload(parameters: Parameters, seed: int) -> Parameters:
-    """Makes commands costly in the 100 million seeds from `OVERLOAD_FROM` on, and in about half of the higher ones."""
-    if seed < OVERLOAD_FROM or (seed >= OVERLOAD_FROM + CHANGES_FROM and seed % 59 % 2 == 1):
+    """Makes commands costly."""
+    if not has(seed, "overload"):
         return parameters
     rng = random.Random(f"overload {seed}")
     parameters = replace(
@@ -625,7 +657,7 @@ def _with_overload(parameters: Parameters, seed: int) -> Parameters:
         cost_s=rng.choice((0.01, 0.02, 0.05)),
         costly_share=rng.choice((0.2, 0.5, 0.9)),
         pipeline_max=max(parameters.pipeline_max, 4),
-        kinds=parameters.kinds + ("pair",) * (seed % 5 // 3 * len(parameters.kinds)),
+        kinds=parameters.kinds + ("pair",) * (has(seed, "pairs") * len(parameters.kinds)),
         faults=parameters.faults | {name: parameters.faults[name] + more for name, more in OVERLOAD_FAULTS.items()},
         gives_up=rng.choice((0.05, 0.4)),
         slow_run_s=rng.choice((0.003, 0.01, Parameters.slow_run_s)),
@@ -641,8 +673,8 @@ def _with_overload(parameters: Parameters, seed: int) -> Parameters:
 
 
 def _with_read_bursts(parameters: Parameters, seed: int) -> Parameters:
-    """Adds simultaneous MGETs to half of the seeds from `READ_BURSTS_FROM` on that have strings across shards."""
-    if seed < READ_BURSTS_FROM or seed % 61 % 2:
+    """Adds simultaneous MGETs of strings across shards."""
+    if not has(seed, "read bursts"):
         return parameters
     strings = ("cross-shard string", "cross-shard expiring", "cross-shard counter")
     return replace(parameters, burst_kinds=tuple(kind for kind in strings if kind in parameters.kinds))
@@ -660,6 +692,6 @@ def _with_stable_leader(parameters: Parameters) -> Parameters:
     """Restricts the faults to one follower's links, so that the leader has no reason to change."""
     return replace(
         parameters, nodes=3, shards=1, replicas=3, drop=0.0, duplicate=0.0, reorder=0.0, again=0.0,
-        latency_s=Parameters.latency_s, sync_s=Parameters.sync_s, return_after_s=1e9, step_s=1.0,
+        latency_s=Parameters.latency_s, sync_s=Parameters.sync_s, return_after_s=1e9, steps=16, step_s=1.0,
         faults={"isolated follower": 2.0, "heal": 1.0},
     )  # fmt: skip

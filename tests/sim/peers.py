@@ -9,6 +9,7 @@ from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.node.core import NodeCore
 from respkv.peers.link import Counts
 from respkv.peers.messages import CONTROL_KINDS, PING, Greeting, Ping, parse_ping
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 
 if TYPE_CHECKING:
@@ -105,6 +106,8 @@ class SimPeers:
 
     def close(self, name: str, reason: str) -> None:
         world = self._node.world
+        ends = world.nodes.keys() & {self._node.name, name}
+        world.checks[Check.WRONG_DIRECTORY] += any(world.nodes[each].own_directory is not None for each in ends)
         world.network.unlink(self._node.name, name)
         world.at(world.now + PING_S, None, world.network.redial)
 

@@ -43,6 +43,7 @@ from respkv.storage.bitcask import maintenance as cask_maintenance_module
 from respkv.storage.bitcask.table import walk
 from respkv.storage.errors import Damaged
 from tests.sim import rocksdb_engine
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.intact_copies import lacks_intact_copy
 from tests.support.damage import read_errors
 
@@ -96,7 +97,7 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
             self._context.rng = rng = random.Random(world.rng.getrandbits(32))
             if not world.parameters.is_scenario:
                 self.suspender.now = rng.random  # suspends an execution at most page checks, or at none
-                if world.seed % 3 == 2:
+                if world.parameters.limits_pages:
                     self.db.pages.limit(PAGES_BYTES)
 
         def next_timestamp_ms(self) -> int:
@@ -260,7 +261,9 @@ def _read_order_seams(world: World) -> list[tuple[Any, str, Any]]:
         if not isinstance(value, RespError | LargeBulk):  # a large value was opened before it is answered
             newest = answered[reads, self.sender] = max(number, answered.get((reads, self.sender), 0))
             was_cold = self.fetch is not None or self.is_separate
-            if number < newest and was_cold and not world.has_corruption:  # a read of corrupt data is queued again
+            world.checks[Check.COLD_READ_ORDER] += was_cold
+            is_overtaken = number < newest and was_cold  # a read of corrupt data is queued again
+            if is_overtaken and not world.excuses.grant("cold read overtaken (corruption)", world.has_corruption):
                 world.fail(f"{world.current.name}: a later read has overtaken the cold read {self.args}")
         answer_read(self, value)
 

@@ -39,6 +39,7 @@ class Result:
     operations: int
     seconds: float
     counts: dict[str, int]
+    checks: dict[str, int]
     excuses: dict[str, int]
 
     @property
@@ -79,6 +80,7 @@ def run(seed: int, bias: dict[str, Any] | None = None, *, events: int = 150, nod
         len(history),
         world.now - 1000,
         dict(world.event_log.counts),
+        {str(check): count for check, count in world.checks.items()},
         dict(world.excuses.counts),
     )
 

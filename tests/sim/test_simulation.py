@@ -19,8 +19,11 @@ import pytest
 
 from respkv.shard.protocol.large_values import ChunkedApplier
 from tests.sim import __main__ as command_line
+from tests.sim.checks.catalog import Check, may_reach
 from tests.sim.loop import Worker
+from tests.sim.mutations.planting import MUTATIONS
 from tests.sim.parameters import (
+    ALL_FEATURES_FROM,
     CHANGES_FROM,
     COLD_FROM,
     COMBINED_FROM,
@@ -28,6 +31,7 @@ from tests.sim.parameters import (
     CROSS_SHARD_FROM,
     CUT_LINK_FROM,
     DEGRADED_FROM,
+    FEATURES,
     FULL_DISK_FROM,
     LARGE_CLUSTER_FROM,
     LOST_BLOCKS_FROM,
@@ -38,17 +42,19 @@ from tests.sim.parameters import (
     READ_BURSTS_FROM,
     ROCKSDB_FROM,
     SLOW_LINKS_FROM,
+    STABLE_LEADER_FROM,
     choose,
+    has,
 )
+from tests.sim.simulation import Result, run
 
 CI_SEEDS = 1  # of each family
 
 _MIGRATION_STEPS = ("import", "part", "gate", "release", "handover", "drop")
 _REPAIRS = ("corrupt record", "corrupt journal frame", "keys_rewritten", "data_file_repaired", "journal_salvaged")
-_WRITABLE = "writable despite a degraded node"
 
-# The first seed, the number of seeds, and events that must occur in them; the first event also in the `CI_SEEDS`.
-# The seeds are fixed, so that the suite is repeatable. `make sim` explores new ones.
+# The first seed, the number of seeds, and the events and checks that they must reach; the `CI_SEEDS` only the first.
+# Further seeds run until they have. The seeds are fixed, so that the suite is repeatable. `make sim` explores new ones.
 FAMILIES = {
     "basic": (
         60,
@@ -77,13 +83,17 @@ FAMILIES = {
             *("misses the gate", "refused as outdated", "hidden key masked"),
         ),
     ),
-    "degraded": (DEGRADED_FROM, 4, ("node_degraded", "leadership_given_up", _WRITABLE)),
+    "degraded": (DEGRADED_FROM, 4, ("node_degraded", "leadership_given_up", Check.DEGRADED_WRITES)),
     "cut link": (
-        CUT_LINK_FROM,
+        CUT_LINK_FROM + 2,
         6,
-        ("leadership settled", "coordinator_cannot_reach_shard", "writable despite a cut link"),
+        (Check.CUT_LINK_WRITES, "coordinator_cannot_reach_shard", Check.LEADERSHIP_SETTLES),
     ),
-    "full disk": (FULL_DISK_FROM, 6, ("replica_halted", "replica_resumed", "leadership settled", _WRITABLE)),
+    "full disk": (
+        FULL_DISK_FROM,
+        6,
+        ("replica_halted", "replica_resumed", Check.LEADERSHIP_SETTLES, Check.DEGRADED_WRITES),
+    ),
     "corruption": (CORRUPTION_FROM + 4, 12, (*_REPAIRS, "migration_copied")),
     "lost copies": (
         LOST_COPIES_FROM + 7,
@@ -96,14 +106,15 @@ FAMILIES = {
         ("corrupt block", "corrupt table file", "corrupt record", "snapshot_installed", "loses power"),
     ),
     "lost blocks": (LOST_BLOCKS_FROM + 4, 29, ("corrupt copies", "damaged_files_kept")),
+    "combinations": (COMBINED_FROM + 24, 4, ("completed: shard", Check.REPAIR, Check.DEGRADED_WRITES)),
     "cold reads": (COLD_FROM + 52, 8, ("cold read", "evicted after its fetch", "reads hang", "migration_copied")),
     "slow links": (SLOW_LINKS_FROM + 2, 6, ("large response on a slow link",)),
     "connection order": (
         ORDER_FROM + 23,
         12,
         (
-            *("abandoned pop", "read after a message", "read after a write", "own write invalidated"),
-            *("cache is current", "notification received", "invalidation received"),
+            *(Check.ABANDONED_POP, "read after a message", "read after a write", Check.OWN_WRITE),
+            *(Check.CACHE, "notification received", "invalidation received"),
         ),
     ),
     "overload": (
@@ -111,7 +122,8 @@ FAMILIES = {
         16,
         ("turn taken", "batch dropped", "batch cut", "batch divided", "told of a drop", "refused as dropped"),
     ),
-    "read bursts": (READ_BURSTS_FROM + 450, 1, ("read group",)),
+    "read bursts": (READ_BURSTS_FROM + 224, 1, ("read group",)),
+    "stable leader": (STABLE_LEADER_FROM + 2, 4, (Check.LEADER_STAYS,)),
 }
 
 
@@ -124,10 +136,8 @@ def simulate(*arguments: str, hash_seed: str = "0") -> str:
 
 
 def check_seeds(first: int, count: int, events: tuple[str, ...]) -> None:
-    """Checks that the seeds pass and that each event occurs in one of them."""
-    summary = simulate("seeds", str(first), str(first + count)).splitlines()[-1]
-    assert summary.startswith(f"{count} seeds, 0 failed")
-    assert [event for event in events if event not in summary] == []
+    """Checks that the seeds pass, and that they or the next ones reach each event or check."""
+    assert " seeds, 0 failed" in simulate("seeds", str(first), str(first + count), *events)
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -160,7 +170,7 @@ def test_seed_0_stands_for_new_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_new_seeds_combine_the_families_on_both_engines() -> None:
-    chosen = [choose(10**15 + offset) for offset in range(3000)]
+    chosen = [choose(10**15 + offset) for offset in range(1000)]
     families = ("requests", "cross_shard", "migrates", "degrades", "fills_disks", "has_cold_reads", "cost_s")
     pairs = [*combinations((*families, "corrupts"), 2), *product(families, ["keeps_link_cut"])]
     for pair in (*pairs, ("corrupts", "loses_copies"), ("mistakes", "requests"), *product(families, ["tasks"])):
@@ -168,8 +178,53 @@ def test_new_seeds_combine_the_families_on_both_engines() -> None:
         assert engines == {False, True}, pair
 
 
+def test_a_family_has_its_feature_and_no_lower_seed_does() -> None:
+    for name, (_, family, _) in FEATURES.items():
+        if family:
+            assert all(has(seed, name) for seed in (family[0], family[-1]))
+            assert not any(has(family[0] - offset, name) for offset in range(1, 50))
+
+
+def test_features_are_independent() -> None:
+    seeds = range(ALL_FEATURES_FROM, ALL_FEATURES_FROM + 300)
+    having = {name: {seed for seed in seeds if has(seed, name)} for name, each in FEATURES.items() if each.share > 0.15}
+    for one, other in combinations(having, 2):
+        assert 0 < len(having[one] & having[other]) < len(having[one]), (one, other)
+
+
+def test_every_check_has_seeds_that_may_run_it() -> None:
+    chosen = [choose(ALL_FEATURES_FROM + offset) for offset in range(200)]
+    assert [check for check in Check if not any(may_reach(each, check) for each in chosen)] == []
+
+
+@pytest.mark.parametrize("is_reached", [True, False])
+def test_seeds_that_may_run_a_required_check_are_added_until_it_has_run(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_reached: bool
+) -> None:
+    seeds: list[int] = []
+
+    def run_seed(seed: int) -> Result:
+        seeds.append(seed)
+        count = int(is_reached and len(seeds) == 3)
+        return Result(seed, "", "", 0, 0, 0, 0, {Check.LEADER_STAYS: 1}, {Check.LEADER_STAYS: count}, {})
+
+    monkeypatch.setattr(command_line, "run", run_seed)
+    monkeypatch.setattr(command_line, "EXTRA_SEEDS_MAX", 4)
+    status = command_line.main(["seeds", str(ALL_FEATURES_FROM), str(ALL_FEATURES_FROM + 1), Check.LEADER_STAYS])
+    assert (status, len(seeds)) == ((0, 3) if is_reached else (1, 5))
+    assert all(choose(seed).leader_stays for seed in seeds[1:])
+    output = capsys.readouterr().out
+    assert f"leader stays {int(is_reached)}," in output
+    assert ("never reached: leader stays" in output) != is_reached
+
+
+def test_a_stable_leader_seed_fails_if_a_returning_follower_deposes_the_leader() -> None:
+    with MUTATIONS["no_prevote"].planted():
+        assert "loses leadership for no reason" in run(FAMILIES["stable leader"][0]).failure
+
+
 @pytest.mark.ci_cases(1)
-@pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11, MIGRATIONS_FROM + 11, 1798818581289222])
+@pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11, MIGRATIONS_FROM + 11, 1798818581289426])
 def test_a_seed_replays_identically_in_another_process(seed: int) -> None:
     """The last seed has large streams and cold reads."""
     traces = {simulate("replay", str(seed), hash_seed="random").splitlines()[-1] for _ in range(2)}

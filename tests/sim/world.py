@@ -13,6 +13,7 @@ import random
 import re
 import shutil
 import string
+from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache, partial
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.excuses import Excuses
 from tests.sim.checks.invariants import UNIX_S, Broken, InvariantChecker
 from tests.sim.checks.linearizable import History
@@ -96,6 +98,7 @@ class World:
         self.shrink_requested_at = -1  # the revision at the last request for fewer than three replicas
         self.event_log = EventLog(lambda: self.now, hashes_payloads=not parameters.rocksdb_nodes)
         self.logs: list[dict[str, Any]] = []
+        self.checks: Counter[Check] = Counter()  # how often each has run
         self.invariants = InvariantChecker(self)
         self.slot_ownership = SlotOwnership(self)
         on_a_minority, on_a_majority = (

@@ -1,6 +1,40 @@
 """Excuses, and the timeline of the faults that justify them.
 
 An *excuse* lets a check accept something that would otherwise be a violation, because a documented exception applies.
+
+The operator's changes count as faults; leader changes do not. A node is *silent* while it is paused, overloaded, or
+behind a slow or silently cut link. An *interruption* is a silence, a closed link, or either kind of change. A cause
+counts for `IN_FLIGHT_S` after its end, but for `FAULT_MARGIN_S` where "any fault" is required. An excuse is counted for
+the first cause that matches.
+
+The excuses, and the causes that they require:
+
+- Missing element: a flush that was executed after the push and may have followed the element's last appearance, or one
+  unanswered pop on its group of keys.
+- Element not pushed back: the worker's node died within a second of the disconnect, or before the cluster had recovered
+  from any fault or leader change.
+- Element sent after the disconnect: the node was paused or busy, and wrote that element to the socket.
+- Element logged as lost: any fault or leader change, and an `undelivered_element` event for that element or its pop.
+- Message out of order: the subscriber's node was silent, or the request timed out during any fault. Two plain PUBLISH
+  commands are never excused.
+- Notification or invalidation out of order with a message: an interruption of the publisher's node, the subscriber's or
+  a leader, or the request timed out during any fault or leader change there.
+- Notifications out of log order: either kind of change, or the earlier one is a lost push.
+- Lost push: a closed or cut link of those nodes, or either kind of change.
+- Slow reply, after which a cache is unchecked: the reply reached its timeout during any fault.
+- Late full invalidation, by one reply: an interruption.
+- Corruption error: meanwhile, some leader met data of which every other voter's copy was damaged, behind the log, or
+  unavailable through a fault.
+- Cold read overtaken: some disk is corrupt.
+- Partial flush: a flush of several shards failed at cluster version 1.
+- Pop from a later list: a concurrent transaction used several of its lists.
+- Earlier timestamp: no entry has the later one.
+- Leader change: a follower was cut off silently before all nodes had its first report.
+- Leftover directory, unrepaired file: the node has lost its journal, and knows nothing of that shard.
+- No write beside a degraded node: the client's node has not joined, or the shard has no healthy majority, or its
+  healthy leader was prepared before and after the write while shard 0 had none.
+- No lasting cut, no lasting full disk: a shard has fewer than three replicas, or a member is lost.
+- No recovery: a fault has made a shard's files unopenable on a majority, so that it may stop.
 """
 
 from __future__ import annotations

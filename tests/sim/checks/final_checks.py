@@ -6,6 +6,7 @@ from traceback import format_exception
 
 from respkv.keyspace.hash_slot import slot_of
 from tests.sim.checks import list_check, model, watch_check
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.leftovers import leftovers
 from tests.sim.checks.linearizable import Operation, check
@@ -163,14 +164,17 @@ def _check_history(world: World, last_reads: list[Operation]) -> None:
         if logged["event"] == "prefetch_failed":
             raise Broken("a lookup has a bug:\n" + "".join(format_exception(logged["exc_info"])))
     operations = world.history.operations
+    world.checks[Check.WATCH] += len(world.watched_execs)
     for violation in watch_check.violations(world.watched_execs, operations):
         raise Broken(violation)
+    world.checks[Check.LIST_ELEMENTS] += list_check.pushed_count(operations)
     for violation in list_check.violations(operations, last_reads, world.excuses, last_flush_at=world.last_flush_at):
         raise Broken(violation)
     if parameters.cross_shard:
         if not parameters.orders_pipelines:
             _note_shards(world)
         list_check.narrow_woken_pops(operations, world.excuses)
+    world.checks[Check.LINEARIZABILITY] += len(operations)
     verdict = check(operations, steps_max=CHECK_STEPS_MAX)
     if verdict.violations:
         raise Broken("\n\n".join(map(str, verdict.violations[:3])))
@@ -196,6 +200,7 @@ def _check_stopped(world: World) -> None:
     keys = sorted({key for operation in world.history.operations for key in model.keys_of(operation.args)})
     is_open = any(node.accepts_clients for node in world.nodes.values())  # shard 0 has the ACL users
     reads = send(world, list(map(model.read_of, keys))) if is_open else []
+    world.excuses.grant("no recovery (files unopenable on a majority)")
     world.event_log.counts["shard stopped"] += any(world.leader_of(shard) is None for shard in world.shards)
     world.corruption.check_last_copies()
     _check_history(world, [each for each in reads if each.outcome == "applied"])

@@ -33,8 +33,9 @@ from respkv import errors
 from respkv.fileio.checksum import crc32
 from respkv.raft.chunking import PIECE
 from respkv.raft.configuration import CONFIGURATION, Configuration
-from respkv.raft.log import VoterStatus
-from tests.sim.checks.leftovers import leftovers
+from respkv.raft.log import NO_OP, VoterStatus
+from tests.sim.checks.catalog import Check
+from tests.sim.checks.leftovers import forgotten_shards, leftovers
 
 if TYPE_CHECKING:
     from respkv.cluster.map import ClusterMap
@@ -74,6 +75,7 @@ class InvariantChecker:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._checks = world.checks
         self._leaders: dict[tuple[int, int], str] = {}
         self._entries: dict[tuple[int, int, int], tuple[int | None, int]] = {}
         self._applied: dict[int, dict[int, tuple[int, int, int]]] = defaultdict(dict)
@@ -87,6 +89,7 @@ class InvariantChecker:
     def added(self, shard_log: ShardLog, command: bytes, index: int, term: int) -> None:
         """Checks an entry that is being appended to a log."""
         entry = (shard_log.term_at(index - 1), crc32(command))
+        self._checks[Check.LOG_MATCHING] += (shard_log.shard, index, term) in self._entries
         known = self._entries.setdefault((shard_log.shard, index, term), entry)
         if known != entry and not (known[1] == entry[1] and None in (known[0], entry[0])):
             raise Broken(f"shard {shard_log.shard}: entry {index} of term {term} is {entry}, elsewhere {known}")
@@ -97,6 +100,7 @@ class InvariantChecker:
         self._applied_at[replica.machine.engine] = self._world.clock()  # the reading and the executing machine share it
         applied = self._applied[shard]
         entry = (term, crc32(command), replica.group.term)
+        self._checks[Check.STATE_MACHINE_SAFETY] += index in applied
         if index not in applied:
             self._check_committed(replica, index, term, command)
             if command[0] == CONFIGURATION:
@@ -112,6 +116,7 @@ class InvariantChecker:
             raise Broken(f"shard {shard}: {replica.node} applies {index} after {before}")
         self.applied_max[shard] = max(self.applied_max[shard], index)
         for holder in self._lease_holders(shard):
+            self._checks[Check.LEASE_HOLDER_CURRENT] += holder is not replica
             if holder is not replica and index > holder.group.applied:
                 raise Broken(
                     f"shard {shard}: {replica.node} applies {index}, {holder.node} has a lease and only"
@@ -128,6 +133,7 @@ class InvariantChecker:
 
         Those are the voters at the entry's index, or of a later configuration that its leader may have had.
         """
+        self._checks[Check.COMMITMENT] += 1
         others, group = self._world.replicas_of(replica.shard.id), replica.group
         lacking = [other.node for other in others if not _has_on_disk(other, index, term)]
         current = Configuration.from_entry(command) if command[0] == CONFIGURATION else group.committed_configuration
@@ -136,11 +142,13 @@ class InvariantChecker:
             raise Broken(f"shard {replica.shard.id}: {replica.node} applies {index}, not on the disks of {lacking}")
 
     def _check_epoch(self, replica: SimReplica, configuration: Configuration) -> None:
+        self._checks[Check.CONFIGURATION_EPOCH] += 1
         before = replica.group.committed_configuration
         if configuration.epoch < before.epoch:
             raise Broken(f"shard {replica.shard.id}: an old map has undone a change: {configuration} follows {before}")
 
     def check_map(self, node: SimNode, cluster_map: ClusterMap) -> None:
+        self._checks[Check.MAP_AGREEMENT] += cluster_map.revision > 0 and cluster_map.revision in self._maps
         known = self._maps.setdefault(cluster_map.revision, cluster_map)
         if cluster_map.revision and known != cluster_map:
             raise Broken(f"{node.name} adopts {cluster_map}, another node {known}")
@@ -148,21 +156,37 @@ class InvariantChecker:
     def role_changed(self, replica: SimReplica) -> None:
         group = replica.group
         if not group.leader:
-            if (
-                self._world.parameters.leader_stays
-                and self._world.now - self._led_since[replica.shard.id] > ESTABLISHED_S
-                and self._world.now > self._world.network.uneven_until
-            ):
-                raise Broken(f"shard {replica.shard.id}: {replica.node} loses leadership for no reason")
+            self._check_leader_may_change(replica)
             return
         self._led_since[replica.shard.id] = self._world.now
         shard, term, log = replica.shard.id, group.term, group.log
+        self._checks[Check.ELECTION_SAFETY] += 1
         if self._leaders.setdefault((shard, term), replica.node) != replica.node:
             raise Broken(f"shard {shard}: {self._leaders[shard, term]} and {replica.node} both lead term {term}")
         for index in range(max(log.base_index, replica.engine.applied) + 1, self.applied_max[shard] + 1):
             known = self._applied[shard].get(index)
+            self._checks[Check.LEADER_COMPLETENESS] += known is not None and known[2] < term
             if known is not None and known[2] < term and log.term_at(index) != known[0]:
                 raise Broken(f"shard {shard}: {replica.node}, leader of term {term}, lacks the applied entry {index}")
+
+    def follower_isolated(self) -> None:
+        """Counts an isolation that has outlasted the follower's election timeout."""
+        self._checks[Check.LEADER_STAYS] += self._must_stay(0) and not self._are_links_uneven
+
+    def _check_leader_may_change(self, replica: SimReplica) -> None:
+        if not self._must_stay(replica.shard.id):
+            return
+        # A leader rightly prefers a node that still seems to reach the isolated one.
+        if not self._world.excuses.grant("leader change (link cut while it reconnects)", self._are_links_uneven):
+            raise Broken(f"shard {replica.shard.id}: {replica.node} loses leadership for no reason")
+
+    def _must_stay(self, shard: int) -> bool:
+        world = self._world
+        return world.parameters.leader_stays and world.now - self._led_since.get(shard, world.now) > ESTABLISHED_S
+
+    @property
+    def _are_links_uneven(self) -> bool:
+        return self._world.now <= self._world.network.uneven_until
 
     def _lease_holders(self, shard: int) -> list[SimReplica]:
         """Returns the replicas with a valid lease. A lease guarantees nothing if its holder's clock can freeze."""
@@ -188,6 +212,7 @@ class InvariantChecker:
     def _check_leases(self, shard: int) -> None:
         """Checks the lease invariants, which only two leaders can violate."""
         holders = self._lease_holders(shard)
+        self._checks[Check.LEASE_EXCLUSIVITY] += bool(holders)
         if len(holders) > 1:
             raise Broken(f"shard {shard}: {[r.node for r in holders]} hold a lease at the same time")
         if holders:
@@ -198,6 +223,7 @@ class InvariantChecker:
 
     def _check_configuration(self, replica: SimReplica) -> None:
         group, log = replica.group, replica.group.log
+        self._checks[Check.CONFIGURATION_IN_LOG] += 1
         index = group.configuration_index
         if index > log.last_index or (index > log.base_index and log[index - log.base_index][0][0] != CONFIGURATION):
             raise Broken(f"shard {group.shard}: {replica.node} uses configuration {index}, which is not in its log")
@@ -213,6 +239,7 @@ class InvariantChecker:
                 continue
             index = group.matched(other.node)
             term = group.log.term_at(index)
+            self._checks[Check.MATCH_INDEX] += term is not None
             if term is not None and not _has_on_disk(other, index, term):
                 raise Broken(f"shard {shard}: {leader.node} believes that {other.node} has {index} of term {term}")
 
@@ -221,6 +248,7 @@ class InvariantChecker:
         parameters = self._world.parameters
         if parameters.clocks_freeze and parameters.read_mode == "lease":
             return  # it may have been sent long before it arrived, so only the linearizability check can judge it
+        self._checks[Check.READ_FRESHNESS] += 1
         if applied < seen.get(shard, 0):
             raise Broken(
                 f"shard {shard}: a read is answered from {applied}, but arrived when {seen[shard]} was applied"
@@ -238,25 +266,34 @@ class InvariantChecker:
             then_s = max(then_s, self._applied_at.get(machine.engine, then_s))
             if machine.engine.clock_ms < then_ms and self._is_applied(machine):  # the last execution wrote no entry
                 then_s, then_ms = self._applied_at.get(machine.engine, then_s), machine.engine.clock_ms
-        # The previous execution may have been discarded, as an aborted round is. Its timestamp then binds nothing.
+        # A timestamp binds nothing if no entry has it: that of an aborted round, or one that a timer has only read.
         was_discarded = now_ms < then_ms and machine.engine.clock_ms < then_ms and self._is_applied(machine)
-        if not was_discarded and now_ms - then_ms < (clock_s - then_s) * 1000 * SLOWEST - STEP_MS:
+        is_slow = now_ms - then_ms < (clock_s - then_s) * 1000 * SLOWEST - STEP_MS
+        self._checks[Check.CLOCK_RATE] += 1
+        if is_slow and not self._world.excuses.grant("earlier timestamp (later one not logged)", was_discarded):
             raise Broken(f"the time of a shard advanced by {now_ms - then_ms} ms in {clock_s - then_s:.3f} s")
         right_ms = (self._world.now + UNIX_S) * 1000
         ahead_ms = max(now_ms, machine.db.corrected_ms) - right_ms
+        self._checks[Check.WRONG_CLOCK] += self._world.parameters.one_wrong_clock
         if self._world.parameters.one_wrong_clock and ahead_ms > AHEAD_MS:
             raise Broken(f"the time of a shard is {ahead_ms:.0f} ms ahead of all clocks but one")
 
     def _is_applied(self, machine: Machine) -> bool:
-        """Returns whether the machine's replica has no entry in flight."""
+        """Returns whether the machine's replica has no entry in flight that has a timestamp."""
         groups = [each.group for node in self._world.up() for each in node.replicas.values() if each.machine is machine]
-        return all(group.applied == group.log.last_index for group in groups)
+        return all(
+            group.log[index - group.log.base_index][0][0] in (NO_OP[0], CONFIGURATION)
+            for group in groups
+            for index in range(max(group.applied, group.log.base_index) + 1, group.log.last_index + 1)
+        )
 
     def check_failed_batch(self, shard: int, deadline: float, error: RespError) -> None:
         """Checks a batch that is failed to its client. One that was not applied must be retried until its deadline."""
         left_s = deadline - self._world.clock()
-        is_early = left_s > EARLY * self._world.timeout_ms / 1000 and not self._world.parameters.clocks_freeze
-        if error in (errors.cluster_down(), errors.leader_late()) and is_early:
+        if self._world.parameters.clocks_freeze or error not in (errors.cluster_down(), errors.leader_late()):
+            return
+        self._checks[Check.RETRIES] += 1
+        if left_s > EARLY * self._world.timeout_ms / 1000:
             raise Broken(f"shard {shard}: a request that was not applied fails {left_s:.3f} s before its deadline")
 
     def node_failed(self, node: SimNode, error: BaseException) -> None:
@@ -266,6 +303,7 @@ class InvariantChecker:
 
     def _check_expired(self, replica: SimReplica) -> None:
         """Checks that no key remains that expired long ago by the clock of the leader, which removes them."""
+        self._checks[Check.EXPIRY] += any("expiring" in kind for kind in self._world.parameters.kinds)
         until_ms = replica.machine.time.now_ms() - EXPIRED_MS
         if replica.host.has_rocksdb:
             left = replica.engine.deadlines.due(until_ms - 1, 10)
@@ -277,6 +315,7 @@ class InvariantChecker:
     def check_converged(self) -> None:
         """Checks, long after the last fault, that all replicas are identical and nothing is left in flight."""
         world = self._world
+        self._checks[Check.CONVERGENCE] += 1
         for shard in world.shards:
             digests = {replica.node: replica.digest() for replica in world.replicas_of(shard)}
             if len(set(digests.values())) != 1:
@@ -287,3 +326,5 @@ class InvariantChecker:
         for node in world.nodes.values():
             for left in leftovers(node):
                 raise Broken(f"{node.name}: state is left over: {left}")
+            for shard in forgotten_shards(node):
+                world.excuses.grant("leftover directory (lost journal)", (node.disk.root / f"shard-{shard}").exists())

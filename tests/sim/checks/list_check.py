@@ -53,6 +53,11 @@ def violations(
             yield f"the list item {item!r} is lost, and no flush or unanswered pop is left to explain it"
 
 
+def pushed_count(operations: Sequence[Operation]) -> int:
+    """Returns the number of items that `violations` looks for."""
+    return sum(len(_pushed_by(operation)) for operation in operations)
+
+
 def _pushed_by(operation: Operation) -> list[tuple[bytes, bytes]]:
     """Returns the items that an operation has certainly pushed, each after its key."""
     if operation.outcome != "applied" or isinstance(operation.reply, model.Failure):

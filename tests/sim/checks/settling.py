@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.world import World
 
@@ -23,7 +24,7 @@ def check_leadership_settles(world: World, fault: str) -> None:
             since = world.now
             if since > deadline:
                 raise Broken(f"leadership does not settle while {fault}: it was {before}, and is {leaders}")
-    world.event_log.counts["leadership settled"] += 1
+    world.checks[Check.LEADERSHIP_SETTLES] += 1
 
 
 def _leaders(world: World) -> dict[int, tuple[str, int] | None]:

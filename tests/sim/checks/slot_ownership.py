@@ -15,6 +15,7 @@ from respkv.keyspace.slots import UNREADABLE, SlotRecord, decode_slot_record, sl
 from respkv.keyspace.system import BUCKETS, INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY
 from respkv.shard.protocol.entry import rows_of
 from respkv.storage.record import CLEAR_FIELD, Columns
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 
 if TYPE_CHECKING:
@@ -78,6 +79,7 @@ class SlotOwnership:
             is_temporary = key.endswith(RESERVED)  # SWAPDB exchanges two keys through this name
             may_delete = is_temporary or slot in before.dropping or slot in record.dropping
             is_deleted = may_delete and not engine.has(key, engine.bucket_of(key))
+            self._world.checks[Check.SLOT_WRITES] += slot >= 0
             if slot >= 0 and slot not in shard.slots and not is_staged and not is_deleted:
                 raise Broken(f"shard {number} writes {key!r} at {engine.applied}, but does not own its slot {slot}")
 
@@ -87,6 +89,7 @@ class SlotOwnership:
 
     def _hand_over(self, number: int, gained: frozenset[int], lost: frozenset[int]) -> None:
         """The target may settle the handover first. The source is then still prepared, so it serves nothing."""
+        self._world.checks[Check.HANDOVER] += bool(gained)
         for other, shard in self._shards.items():
             if other != number and shard.slots & gained and not shard.is_prepared:
                 raise Broken(f"shards {number} and {other} both serve the slots {sorted(shard.slots & gained)}")
@@ -94,6 +97,7 @@ class SlotOwnership:
 
     def check_converged(self) -> None:
         """Checks, after the last change, that the shards agree with the map and store only their own keys."""
+        self._world.checks[Check.SLOTS_MATCH_MAP] += 1
         topology = self._world.cluster_map.topology
         for shard in topology.shards:
             slots = {slot for slot, owner in enumerate(topology.slots) if owner == shard.id}

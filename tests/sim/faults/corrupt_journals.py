@@ -8,6 +8,7 @@ from pathlib import Path
 from respkv.fileio import checkedfile
 from respkv.raft import receipt, segment
 from respkv.raft.journal_reader import read_logs
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.faults.corrupt_bytes import EVERYTHING, Span
 from tests.sim.faults.data_loss import choose_victim
@@ -70,6 +71,7 @@ class JournalCorruption:
             at = frame.offset + rng.randrange(segment.FRAME.size + len(frame.body))
             self._damage(node, "journal segment", frame.file, rng.choice((at, at, at, 0)))
         if node.config().appendfsync == "always":
+            world.checks[Check.JOURNAL_DAMAGE] += 1
             _check_noticed(directory, intact, before)
         self._losses[node] = {(shard, EVERYTHING) for shard in world.shards}
         world.at(world.now + rng.random() * 0.5, None, node.start)

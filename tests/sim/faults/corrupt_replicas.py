@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from respkv.raft.snapshot import INCOMING
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.leftovers import forgotten_shards
 from tests.sim.faults.corrupt_bytes import EVERYTHING, Span, Unit, data_file_of, data_spans
@@ -246,11 +247,14 @@ class Corruption:
         """Has all files verified, and waits until every replica is healthy and no data file or journal is corrupt."""
         world = self._world
 
-        def left() -> list[str]:
+        def corrupt_files(*, forgotten: bool) -> list[str]:
             flips = [flip for flip in self.flips if flip.node.name in world.nodes and flip.name.endswith(self.suffixes)]
-            flips = [flip for flip in flips if flip.shard not in forgotten_shards(flip.node)]
+            flips = [flip for flip in flips if (flip.shard in forgotten_shards(flip.node)) == forgotten]
             found = [(flip.node, flip.shard, path) for flip in flips for path in flip.files()]
-            files = [str(path) for node, shard, path in found if self._is_corrupt(node, shard, path)]
+            return [str(path) for node, shard, path in found if self._is_corrupt(node, shard, path)]
+
+        def left() -> list[str]:
+            files = corrupt_files(forgotten=False)
             files += [str(file.path) for file in self._damaged if not file.is_repaired]
             files += [f"the journal of {node.name}" for node in world.nodes.values() if has_corrupt_journal(node)]
             replicas = [replica for shard in world.shards for replica in world.replicas_of(shard)]
@@ -265,6 +269,8 @@ class Corruption:
                     world.at(world.now, node, node.server.verifier.start)
             world.run(2.0)
             if not left():
+                world.checks[Check.REPAIR] += bool(self.flips or self._damaged)
+                world.excuses.grant("unrepaired file (lost journal)", bool(corrupt_files(forgotten=True)))
                 return
             if world.now >= end:
                 raise Broken(f"not repaired {REPAIR_S} s after the last fault: {left()}")

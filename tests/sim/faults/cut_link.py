@@ -6,6 +6,7 @@ import itertools
 import random
 
 from respkv.cluster.map import MEMBERSHIP_VERSION
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.settling import check_leadership_settles
 from tests.sim.faults.degraded import is_written
@@ -23,7 +24,8 @@ def check_availability(world: World) -> None:
     current = world.cluster_map
     members = [name for name in current.node_ids if name in world.nodes]
     if any(len(current.placement[shard]) < 3 for shard in world.shards) or len(members) < len(current.node_ids):
-        return  # a shard may need that link for its majority
+        world.excuses.grant("no lasting cut (small shard or lost member)")  # its majority may need that link
+        return
     _reconnect(world, members)
     _await_preferred_leaders(world)
     rng = random.Random(f"link {world.seed}")
@@ -41,7 +43,7 @@ def check_availability(world: World) -> None:
         if {name, _leader(world, executor)} != set(link):
             if not any(is_written(world, name, b"MSET", written) for _ in range(ATTEMPTS)):
                 raise Broken(f"{fault}, and writes to the shards {written} via {name} fail")
-            world.event_log.counts["writable despite a cut link"] += 1
+            world.checks[Check.CUT_LINK_WRITES] += 1
     world.network.heal()
     _await_preferred_leaders(world)
 

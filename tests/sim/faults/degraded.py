@@ -7,6 +7,7 @@ from functools import partial
 
 from respkv.config import Config
 from respkv.keyspace.hash_slot import slot_of
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.model import Failure
 from tests.sim.disk import AMPLE_BYTES
@@ -76,20 +77,24 @@ def _repeat_introductions(world: World, shard: int, victim: SimNode) -> None:
 
 
 def _is_served(world: World, shard: int, name: str, victim: SimNode) -> bool:
-    """Whether a healthy node leads `shard` and a write through node `name` succeeds, or neither can be expected."""
+    """Whether a healthy node leads `shard` and a write through node `name` succeeds, or an excuse applies."""
     topology, leader = world.cluster_map.topology, world.leader_of(shard)
     if not topology.slot_count(shard) or name not in world.nodes:
         return True
-    if name not in world.cluster_map.node_ids:  # it has yet to join, which needs a majority of shard 0
+    grant = world.excuses.grant
+    if grant("no write (node has not joined)", name not in world.cluster_map.node_ids):
         return True
-    if not _has_healthy_majority(world, shard, victim):
+    if grant("no write (no healthy majority)", not _has_healthy_majority(world, shard, victim)):
         return True
-    if leader is not None and leader.machine.locks.are_held and not _has_healthy_majority(world, 0, victim):
-        return True  # only shard 0 can report the outcome of its round
-    if leader is None or leader.node == victim.name or not is_written(world, name, b"SET", [shard]):
+    if leader is None or leader.node == victim.name:
         return False
-    world.event_log.counts["writable despite a degraded node"] += 1
-    return True
+    was_prepared = leader.machine.locks.are_held
+    if is_written(world, name, b"SET", [shard]):
+        world.checks[Check.DEGRADED_WRITES] += 1
+        return True
+    # Only shard 0 can report the outcome of a round.
+    is_stuck = was_prepared and leader.machine.locks.are_held and not _has_healthy_majority(world, 0, victim)
+    return grant("no write (prepared, and shard 0 has no healthy majority)", is_stuck)
 
 
 def _has_healthy_majority(world: World, shard: int, victim: SimNode) -> bool:

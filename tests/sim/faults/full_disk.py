@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 from respkv.raft.messages import APPEND
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.settling import check_leadership_settles
 from tests.sim.faults.capacity import Capacity, remove_limit
@@ -45,7 +46,8 @@ def check_availability(world: World) -> None:
     current = world.cluster_map
     members = [name for name in current.node_ids if name in world.nodes]
     if any(len(current.placement[shard]) < 3 for shard in world.shards) or len(members) < len(current.node_ids):
-        return  # a shard may need that disk for its majority
+        world.excuses.grant("no lasting full disk (small shard or lost member)")  # its majority may need that disk
+        return
     rng = random.Random(f"full disk {world.seed}")
     world.run_until(
         lambda: not any(each.group.follower.is_behind for node in world.up() for each in node.replicas.values()),
@@ -83,5 +85,6 @@ def _run_load(world: World, victim: SimNode) -> None:
     for client in clients:
         client.stopped = True
     hold.discard()
+    world.checks[Check.HALTED_RESENDS] += len(sends)
     if max(sends.values(), default=0) > SENDS_MAX:
         raise Broken(f"{victim.name} is halted, and is sent an entry {max(sends.values())} times")

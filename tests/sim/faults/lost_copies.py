@@ -16,6 +16,7 @@ from respkv.shard.replica.quarantine import QUARANTINE_SUFFIX
 from respkv.storage import record
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, Name
 from respkv.storage.unreadable import is_readable
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.faults.corrupt_bytes import EVERYTHING, Span, listed_part
 from tests.sim.faults.corrupt_files import DamagedFile
@@ -108,6 +109,7 @@ class LostCopies(Corruption):
         return {key for key, encoded in _RECORDS.items() if any(encoded in content for content in contents)}
 
     def check_last_copies(self) -> None:
+        self._world.checks[Check.LAST_COPY] += len(self._surviving)
         if deleted := self._surviving - self._keys_in_files():
             raise Broken(f"the last intact copy of these keys was deleted: {sorted(deleted)}")
 

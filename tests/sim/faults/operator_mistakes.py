@@ -15,6 +15,7 @@ from respkv.cluster.topology import Topology
 from respkv.node.identity import manifest
 from respkv.raft.journal import Journal
 from respkv.raft.log import NO_OP, ShardLog
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 
 if TYPE_CHECKING:
@@ -111,6 +112,7 @@ def run_without_cluster_config(world: World, rng: random.Random) -> None:
 def _expect_refusal(node: SimNode, alone: Topology) -> None:
     stored = manifest.read(node.disk.root)
     if stored is not None and stored.location == manifest.location_of(node.disk.root):
+        node.world.checks[Check.RUN_ALONE] += 1
         try:
             manifest.inspect(node.disk.root, ClusterMap.initial(alone), node.name)
         except manifest.WrongDirectory:

@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable
 from functools import partial
 
+from respkv.raft.timing import DEFAULT_TIMING
 from respkv.storage.bitcask.chain import links
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, SIZE_MASK, offset_of
 from tests.sim.faults.aimed_faults import aim_at_migration, aim_at_round, miss_the_gate
@@ -144,6 +145,9 @@ def _isolated_follower(world: World, rng: random.Random) -> None:
         one = rng.choice(followers).name
         rest = world.names.replace(one, "")
         world.network.partition(one, rest, notice=rng.random() < 0.5, both=rng.random() < 0.5)
+        if rng.random() < 0.6:  # the next fault would usually heal it before the follower campaigns
+            world.run(3 * DEFAULT_TIMING.election_min)
+            world.invariants.follower_isolated()
 
 
 def _flaky_link(world: World, rng: random.Random) -> None:

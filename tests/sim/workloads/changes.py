@@ -19,6 +19,7 @@ from respkv.control.planning import planner, shard_planner
 from respkv.control.planning.planner import Decision, Request
 from respkv.keyspace.hash_slot import as_ranges, slot_of
 from respkv.reply import RespError
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.model import keys_of
 from tests.sim.faults import data_loss
@@ -197,6 +198,7 @@ class Operator:
         world = self._world
         if not (world.parameters.requests or world.parameters.is_scenario):
             return
+        world.checks[Check.CHANGES_END] += 1
         end = world.now + FINISH_S
         while reason := self._unfinished():
             if world.now >= end:

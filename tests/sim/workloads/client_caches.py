@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from respkv.tunables import DEFAULT_TUNABLES
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.excuses import ANY_FAULT, FAULT_MARGIN_S, IN_FLIGHT_S, INTERRUPTION
 from tests.sim.checks.invariants import Broken
 from tests.sim.workloads.client_tasks import (
@@ -122,7 +123,7 @@ class CachingWriter(_TrackingClient):
             late = self._cache.keys() & keys
         if late:
             raise Broken(f"{self}: the reply after that to {commands} precedes the invalidation of {sorted(late)}")
-        self.world.event_log.counts["own write invalidated"] += 1
+        self.world.checks[Check.OWN_WRITE] += 1
 
     def _check_delay(self, sent_at: float, timeout_s: float) -> None:
         """Ends the connection if a fault may have made the last reply give up waiting for a shard."""
@@ -160,4 +161,4 @@ class CachingReader(_TrackingClient):
             stale_rounds = {each: stale_rounds.get(each, 0) + 1 for each in stale}
             if lasting := [each for each, rounds in stale_rounds.items() if rounds > STALE_ROUNDS_MAX]:
                 raise Broken(f"{self}: these cached values stay stale: {lasting}")
-            self.world.event_log.counts["cache is current"] += bool(self._cache) and not stale
+            self.world.checks[Check.CACHE] += bool(self._cache) and not stale

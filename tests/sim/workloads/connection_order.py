@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import Operation
 from tests.sim.sockets import SimWire, Socket
@@ -56,11 +57,16 @@ class OrderWorkload:
 
     def violations(self) -> Iterator[str]:
         """Reads the final values, and yields the violations. Nothing may be in flight."""
+        checks = self._world.checks
         for pipeline in self._pipelines:
+            for inbox in pipeline.inboxes:
+                check = Check.NOTIFICATION_ORDER if inbox.effect == "notification" else Check.INVALIDATION_ORDER
+                checks[check] += bool(inbox.pushes)
             yield from pipeline.violations(self._world.excuses)
         sessions = [session for session in self._sessions if session.requests]
         values = self._read([words("GET", key) for session in sessions for key in session.keys])
         for session in sessions:
+            checks[Check.MESSAGE_ORDER] += len(session.reads)
             final = {key: next(values) for key in session.keys}
             session.reads.append(Read("the final check", final, message=len(session.requests) - 1))
             yield from session.violations()
@@ -74,6 +80,7 @@ class OrderWorkload:
         if histories := self._slow.histories:
             values = self._read([command for history in histories for command in history.reads])
             for history in histories:
+                checks[Check.DROPPED_COMMANDS] += sum(each.outcome == "dropped" for each in history.requests)
                 yield from history.violations(next(values), next(values))
 
     def _read(self, commands: list[Command]) -> Iterator[Any]:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.checks import list_check
+from tests.sim.checks.catalog import Check
 from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S, Cause
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import Operation
@@ -64,7 +65,7 @@ class JobQueue:
         world = self._world
         abandoned = [each for each in self.operations if each.args[0] == b"BRPOP" and each.outcome == "unknown"]
         others = [each for each in self.operations if each not in abandoned]
-        world.event_log.counts["abandoned pop"] += len(abandoned)
+        world.checks[Check.ABANDONED_POP] += len(abandoned)
 
         def is_excused(element: bytes) -> bool:
             """Each abandoned pop can lose one element."""

@@ -13,6 +13,7 @@ from tests.sim.checks.excuses import Cause, Excuses
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import check
 from tests.sim.checks.model import Failure
+from tests.sim.faults import degraded
 from tests.sim.faults.corrupt_replicas import Flip
 from tests.sim.parameters import Parameters
 from tests.sim.simulation import Result
@@ -42,8 +43,10 @@ def test_an_undecided_history_fails(world, monkeypatch):
 
 
 def test_the_summary_counts_excuses_and_undecided_seeds(monkeypatch, capsys):
-    monkeypatch.setattr(command_line, "run", lambda seed: Result(seed, "Undecided", "", 0, 0, 0, 0, {}, {"flush": 3}))
-    assert command_line.run_all([1, 2]) == 1
+    monkeypatch.setattr(
+        command_line, "run", lambda seed: Result(seed, "Undecided", "", 0, 0, 0, 0, {}, {}, {"flush": 3})
+    )
+    assert command_line.run_all(range(1, 3)) == 1
     assert "excuses: flush 6\n2 seeds, 2 failed (2 undecided)" in capsys.readouterr().out
 
 
@@ -181,6 +184,29 @@ def test_a_leader_may_disregard_an_intact_copy_only_during_a_fault(world, monkey
     cause, node = fault
     world.excuses.note(cause, world.now, node)
     assert intact_copies.lacks_intact_copy(world, handle, b"k") == is_excused
+
+
+@pytest.mark.parametrize(
+    ("leader", "prepared", "has_majority", "is_excused"),
+    [
+        ("b", (True, True), False, True),
+        ("a", (True, True), False, False),
+        ("b", (True, False), False, False),
+        ("b", (False, True), False, False),
+        ("b", (True, True), True, False),
+    ],
+)
+def test_a_failed_write_needs_a_healthy_leader_whose_round_waits_for_shard_0(
+    tmp_path, monkeypatch, leader, prepared, has_majority, is_excused
+):
+    """Node `a` is degraded. `prepared` is the state of shard 1 before and after the write, which fails."""
+    world = World(0, Parameters(shards=2), tmp_path)
+    locks = SimpleNamespace(are_held=prepared[0])
+    world.leader_of = lambda _shard: SimpleNamespace(node=leader, machine=SimpleNamespace(locks=locks))
+    monkeypatch.setattr(degraded, "_has_healthy_majority", lambda _world, shard, _victim: shard or has_majority)
+    monkeypatch.setattr(degraded, "is_written", lambda *_: setattr(locks, "are_held", prepared[1]))
+    assert degraded._is_served(world, 1, "c", world.nodes["a"]) == is_excused
+    assert world.excuses.counts.total() == is_excused
 
 
 def test_a_replica_lacks_only_the_keys_that_were_corrupted_on_it(world):
