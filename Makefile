@@ -26,6 +26,7 @@
 #   make sim        simulate clusters under faults, with new seeds: make sim SECONDS=300
 #                   (see docs/internals/simulation.md)
 #   make crash      inject faults into real nodes: make crash SEED=1 SECONDS=300
+#   make mutants    list generated bugs that the tests miss: make mutants SEED=1 COUNT=100; installs two tools into build
 #   make fuzz       fuzz with malformed input: make fuzz SECONDS=600;
 #                   ENGINE=atheris is coverage-guided and needs: pip install '.[fuzz]'
 #   make bench      compare application workloads with Redis, etcd and the floor (see docs/internals/benchmarks.md)
@@ -214,6 +215,13 @@ crash: .venv/.stamp-dev
 
 fuzz: .venv/.stamp-dev
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS) --seed $(SEED) --engine $(ENGINE)
+
+.PHONY: mutants
+mutants: COUNT = 100
+mutants: .venv/.stamp-dev
+	[ -d build/mutants/tools ] || $(BIN)/python -m pip install --quiet --no-deps --target build/mutants/tools \
+		cosmic-ray==8.9.0 parso==0.8.8 coverage==7.18.1
+	PYTHONPATH=build/mutants/tools PYTHONHASHSEED=0 $(BIN)/python -m tests.mutants --seed $(SEED) --count $(COUNT) $(FLAGS)
 
 clean:
 	rm -rf .venv .venv-lowest .venv-image .python-image .redis-8 .valkey .seaweedfs .deploy-tools .toolchains .venv-libraries .venv-documents build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache

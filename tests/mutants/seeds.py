@@ -1,0 +1,13 @@
+"""The simulation seeds of CI, run in this process, because a new one would not have the mutant."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.simulation import run
+from tests.sim.test_simulation import CI_SEEDS, FAMILIES
+
+
+@pytest.mark.parametrize("seed", [first + offset for first, *_ in FAMILIES.values() for offset in range(CI_SEEDS)])
+def test_a_seed_violates_no_invariant(seed: int) -> None:
+    assert not run(seed).failure
