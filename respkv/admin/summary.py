@@ -470,7 +470,7 @@ def _time_warnings(shards: Sequence[ShardSummary]) -> list[str]:
     most_s = max(ahead_s.values())
     warning = (
         f"the time of {_shards(list(ahead_s))} is {'up to ' if len(ahead_s) > 1 else ''}{_duration(most_s)} ahead,"
-        " because a clock was set back: keys that got an absolute expiry before then expire early by that much, and"
+        " because a clock was set back: keys from before it went ahead may expire early by that much, and"
         f" new TTLs run {SLEW:.0%} longer for about {_duration(round(most_s / SLEW))}; no action is needed"
     )
     return [warning]

@@ -124,7 +124,7 @@ them. A SELECT after MULTI is first tried on a second connection.
 
 The input may be UTF-16, and have byte-order marks, CRLF or CR line ends, and
 comment lines that start with #. A line is rejected if it has unbalanced quotes,
-mixed line ends, "# text" after a command, or CLIENT REPLY OFF or SKIP. Nothing
+a stray CR, "# text" after a command, or CLIENT REPLY OFF or SKIP. Nothing
 of a file is then sent; a pipe stops at that line.
 
 No data command is sent twice. After a broken connection or Ctrl-C, the prompt

@@ -11,7 +11,7 @@ node therefore keeps time with `Clock.now` and uses wall clocks only to correct 
 - A jump of more than `NEAR_S` is accepted only after it has persisted for `clock_jump_accepted_after_s`. A jump
   that persists, as after a machine was paused, is real; one that is soon undone was an error. At startup, and when a
   peer first reports its time, there is no reliable baseline, so a jump is accepted immediately.
-- Until it is accepted or undone, a jump is *pending*. The *corrected time* is the estimate plus the pending jump.
+- Until it is accepted or undone, a jump is *pending*.
 
 The estimate can go backwards. Each shard derives from it a time that does not (`respkv.shard.state.clock`).
 """
@@ -27,6 +27,7 @@ import structlog
 
 from respkv.cluster.map import ClusterMap
 from respkv.system.clock import Clock
+from respkv.system.pending_jump import PendingJump
 from respkv.tunables import Tunables
 
 log = structlog.get_logger()
@@ -66,12 +67,15 @@ class TimeOfDay:
             self._update(now)
         return int((now + self._offset_s) * 1000)
 
-    def pending_jump_ms(self) -> int:
-        """Returns the size of the pending jump, or 0. It includes a jump that the local clock has only just made."""
+    def pending_jump(self) -> PendingJump | None:
+        """Returns the pending jump, if any. It includes a jump that the local clock has only just made."""
         now = self._now()
         if now - self._updated_at > UPDATE_INTERVAL_S or abs(self._unix_s() - now - self._own_offset_s) > NEAR_S:
             self._update(now)
-        return self._pending_ms
+        if not self._pending_ms:
+            return None
+        estimate_ms = int((now + self._offset_s) * 1000)
+        return PendingJump(estimate_ms, estimate_ms + self._pending_ms)
 
     def on_peer_time(self, peer: str, unix_ms: int) -> None:
         """Records that the wall clock of node `peer` has just read `unix_ms`."""

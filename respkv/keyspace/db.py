@@ -41,6 +41,7 @@ from respkv.storage.batch import Batch, Patch, is_expiry
 from respkv.storage.delta import EXPIRY_MAX
 from respkv.storage.engine import Reader, Writer
 from respkv.storage.record import OVERHEAD_BYTES, Record
+from respkv.system.pending_jump import PendingJump
 
 __all__ = ["NO_EXPIRY", "Database", "Db"]
 
@@ -75,7 +76,7 @@ class Db(StringOps, CollectionOps):
         """A second `Db` on the same storage engine. It reads the data as of the last applied Raft entry, even while
         this one has a write transaction open."""
         reader = Db(self._writer, self._now, self.slot_record)
-        reader.ahead_ms, reader.corrected_ms = self.ahead_ms, self.corrected_ms
+        reader.ahead_ms, reader.pending_jump = self.ahead_ms, self.pending_jump
         reader.encodings, reader.polls = self.encodings, self.polls
         reader.idle, reader._raws, reader.writer_pages = self.idle, self._raws, self.writer_pages
         return reader
@@ -83,13 +84,16 @@ class Db(StringOps, CollectionOps):
     @property
     def ttl_base_ms(self) -> int:
         """The time from which a new TTL counts: `now_ms`, or the later time to which that is about to jump."""
-        return max(self.now_ms, self.corrected_ms)
+        return self.now_ms if self.pending_jump is None else max(self.now_ms, self.pending_jump.corrected_ms)
 
     def ttl_ms(self, at_ms: int) -> int:
-        """The time left until the expiry `at_ms`. A pending jump counts only if that may have been set after it."""
-        base_ms = self.ttl_base_ms
-        is_older = at_ms < base_ms - 1000 * self.tunables.clock_jump_accepted_after_s
-        return max(0, at_ms - (self.now_ms if is_older else base_ms))
+        """The time left until the expiry `at_ms`.
+
+        It counts from `ttl_base_ms`, unless the expiry is too early to have been set after the pending jump.
+        """
+        if self.pending_jump is None or at_ms < self.ttl_base_ms - 1000 * self.tunables.clock_jump_accepted_after_s:
+            return at_ms - self.now_ms
+        return max(1, at_ms - self.ttl_base_ms)  # RESTORE would take 0 for no expiry
 
     def database(self, number: int) -> Db:
         """The object through which commands access database `number` of this shard."""
@@ -248,6 +252,10 @@ class Database:
     @property
     def ahead_ms(self) -> int:
         return self._db.ahead_ms
+
+    @property
+    def pending_jump(self) -> PendingJump | None:
+        return self._db.pending_jump
 
     @property
     def ttl_base_ms(self) -> int:

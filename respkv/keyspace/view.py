@@ -33,6 +33,7 @@ from respkv.storage.delta import with_pieces
 from respkv.storage.engine import ExpiryIndex, KeyReader, Measure, Reader
 from respkv.storage.overlay import WHOLE_BYTES_MAX, StoredString
 from respkv.storage.record import LargeRecord, Record
+from respkv.system.pending_jump import PendingJump
 
 NO_EXPIRY: Final = 0
 
@@ -59,9 +60,8 @@ class ReadView:
         self.fetcher = engine.fetcher
         self.now_ms = engine.clock_ms
         self.ahead_ms = 0
-        """How far `ttl_base_ms` is ahead of Unix time, to convert times in commands and replies."""
-        self.corrected_ms = 0
-        """The corrected time while a jump of the wall clocks is pending (`respkv.cluster.timeofday`), else 0."""
+        """How far `now_ms` is ahead of Unix time, to convert times in commands and replies."""
+        self.pending_jump: PendingJump | None = None
         self.idle = IdleTimes(engine)
         self.usage: Usage | None = None  # set while the eviction policy needs it
         self.suspender = Suspender(now, fetcher=engine.fetcher)

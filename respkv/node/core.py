@@ -254,7 +254,7 @@ class NodeCore:
             pace=self.pace,
             fetch_pool=environment.fetch_pool,
             unix_ms=self.time_of_day.now_ms,
-            pending_jump_ms=self.time_of_day.pending_jump_ms,
+            pending_jump=self.time_of_day.pending_jump,
             snapshot_limit=RateLimit(lambda: self.live.config.snapshot_bytes_per_second, environment.clock.now),
         )
         return ReplicaSet(

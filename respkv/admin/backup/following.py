@@ -51,7 +51,7 @@ class TimelineWriter:
         while True:
             with closing(Connections()) as connections:
                 head = self._begin(LogReader(run.members, connections), head, has_gap=has_gap)
-                reader = LogReader(run.members, connections)  # a new one, because the claim may have used up its wait
+                reader = LogReader(run.members, connections)  # a new one, so that `REPLICA_WAIT_S` starts again
                 try:
                     return self._follow(head, reader)
                 except OtherHistory:  # `_begin` decides, because the page may have come from a node that was left out

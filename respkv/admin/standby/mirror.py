@@ -159,8 +159,8 @@ class Mirror:
         A shard that is ahead runs slow, so the expiries that were sent earlier come sooner than its own. Their keys
         may have moved to another shard since.
         """
-        lost_ms = max((ms - self.ahead_ms[each] for each, ms in self.highest_ahead_ms.items()), default=0)
-        return unix_ms + self.ahead_ms[shard] + lost_ms
+        slewed_ms = max((ms - self.ahead_ms[each] for each, ms in self.highest_ahead_ms.items()), default=0)
+        return unix_ms + self.ahead_ms[shard] + slewed_ms
 
     def _add(self, shard: int, engine: Engine) -> None:
         self.engines[shard] = self._cleanup.enter_context(closing(engine))

@@ -37,8 +37,8 @@ def now_ms_of(db: Db) -> int:
 
 
 def stamp_ms_of(db: Db) -> int:
-    """Returns the Unix time from which a new idle time counts. It includes a pending jump."""
-    return db.ttl_base_ms - db.ahead_ms
+    """Returns the Unix time from which a new idle time counts: while a jump is pending, the later of the two."""
+    return now_ms_of(db) if db.pending_jump is None else max(db.pending_jump)
 
 
 def _no_group(key: bytes, group: bytes, suffix: str = "") -> RespError:

@@ -183,7 +183,8 @@ def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     last_id = stream.last_id
     if last_id == ID_MAX:
         raise errors.generic("The stream has exhausted the last possible ID, unable to add more items")
-    entry_id = new_id.following(last_id, db.ttl_base_ms - db.ahead_ms)
+    jump = db.pending_jump
+    entry_id = new_id.following(last_id, db.now_ms - db.ahead_ms if jump is None else jump.corrected_ms)
     if entry_id is None:
         raise errors.generic("The ID specified in XADD is equal or smaller than the target stream top item")
     stream.add(entry_id, [*fields])

@@ -154,7 +154,7 @@ class Sender:
             if copy.is_scanning:
                 rows_max = self._throttle.request_keys(rows_max)
             try:
-                self._request = request_args(self._completed(copy.next_part(rows_max)))
+                self._request = request_args(self._with_clock_and_definitions(copy.next_part(rows_max)))
             except ColdRead as cold:
                 cold.fetch.then(partial(self._build_and_submit, copy, target))
                 return
@@ -175,8 +175,7 @@ class Sender:
     def _has_unsent_definitions(self) -> bool:
         return self._is_target_new and self._definitions != list(self._machine.indexes.indexers)
 
-    def _completed(self, part: Stage) -> Stage:
-        """Adds the state of the clock and, if the target may lack them, the index definitions."""
+    def _with_clock_and_definitions(self, part: Stage) -> Stage:
         part.ahead_ms = self._machine.time.exact_ahead_ms() + part.shift_ms
         if part.shift_ms:
             self._machine.time.pause_slew()

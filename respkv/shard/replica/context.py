@@ -13,6 +13,7 @@ from respkv.raft.journal import Journal
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.replica.snapshots import RateLimit
 from respkv.system.fetch_pool import FetchPool
+from respkv.system.pending_jump import PendingJump
 from respkv.system.threads import Worker
 
 
@@ -24,7 +25,7 @@ class ReplicaContext:
         send: sends a message to a node, and returns False if it was dropped.
         fatal: stops the node immediately.
         unix_ms: returns the time of day, by which keys expire. None reads the clock's wall time.
-        pending_jump_ms: that of `TimeOfDay`.
+        pending_jump: returns the pending jump of the wall clocks, if any.
         snapshot_limit: the rate limit of all snapshot transfers together.
         fetch_pool: waits for cold reads. Without one, they block.
     """
@@ -38,6 +39,6 @@ class ReplicaContext:
     fatal: Callable[[BaseException], None]
     pace: BatchPacer | None = None
     unix_ms: Callable[[], int] | None = None
-    pending_jump_ms: Callable[[], int] = lambda: 0
+    pending_jump: Callable[[], PendingJump | None] = lambda: None
     snapshot_limit: RateLimit | None = None
     fetch_pool: FetchPool | None = None

@@ -262,7 +262,8 @@ class Replica:
             cross_shard=hooks.cross_shard,
             may_split_slots=hooks.may_split_slots,
             require_version=hooks.require_version,
-            pending_jump_ms=context.pending_jump_ms,
+            pending_jump=context.pending_jump,
+            protocol_of=hooks.protocol_of,
         )
 
     def _make_group(self, configuration: Indexed) -> Group:

@@ -11,8 +11,8 @@ While the log's time is ahead, it runs slower by the fraction `SLEW` until the t
 PX 1000` expires after one second, or 1 % later, whatever the wall clocks show. Unix times in commands and replies are
 shifted by the difference between the two clocks (`ShardTime.ahead_ms`).
 
-A pending jump of the wall clocks expires nothing, because it may be undone. But commands already use the corrected
-time (`ShardTime.for_commands`), or a TTL that they set would be shortened when the jump is accepted.
+A pending jump of the wall clocks expires nothing, because it may be undone. The times that commands store meanwhile
+are chosen so that none comes early, whether or not the jump lasts.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from respkv.keyspace.system import timed_key
 from respkv.storage.engine import Engine, ExpiryIndex, Statistics
 from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
+from respkv.system.pending_jump import PendingJump
 
 SLEW: Final = 0.01
 _SLEW_PAUSE_S: Final = 10.0
@@ -96,19 +97,17 @@ class ShardTime:
             self._logged_ms = max(self._logged_ms, at_ms + 2)  # `poll` takes a smaller lead for a rounding error
             self.poll()
 
-    def ahead_ms(self) -> int:
-        """Returns how far the shard's time is ahead of the time of day, rounded to whole seconds. Normally 0."""
+    def ahead_ms(self, jump: PendingJump | None = None) -> int:
+        """Returns how far the shard's time is ahead of the time of day, rounded to whole seconds. Normally 0.
+
+        With a pending `jump`, it is the greater of the two possible values, so that no Unix time comes early.
+        """
+        if jump is not None:
+            return _whole_seconds(max(0, self.now_ms() - min(jump)))
         return _whole_seconds(self.exact_ahead_ms()) if self._is_ahead else 0
 
     def exact_ahead_ms(self) -> int:
         return self.now_ms() - self._unix_ms() if self._is_ahead else 0
-
-    def for_commands(self, pending_jump_ms: int) -> tuple[int, int]:
-        """Returns `Db.ahead_ms` and `Db.corrected_ms`."""
-        if not pending_jump_ms:
-            return self.ahead_ms(), 0
-        corrected_ms = self._unix_ms() + pending_jump_ms
-        return _whole_seconds(max(0, self.now_ms() - corrected_ms)), corrected_ms
 
     def pause_slew(self) -> None:
         """Keeps the difference from the time of day constant for the next few seconds."""

@@ -44,11 +44,11 @@ def _run(machine: Machine, now_ms: int, entry: LegacyEntry, body: Sequence[memor
         return all(not db.has_written(each.key) and db.fingerprint(each.key) == each.fingerprint for each in watched)
 
     runs: list[Run] = [run for run in entry.runs if not (isinstance(run, Guarded) and run.commands == [[EXEC_OP]])]
-    before = db.patches, db.ahead_ms, db.corrected_ms
-    db.patches, db.ahead_ms, db.corrected_ms = False, 0, 0
+    before = db.patches, db.ahead_ms, db.pending_jump
+    db.patches, db.ahead_ms, db.pending_jump = False, 0, None
     try:
         return machine.run(now_ms, runs, body, are_untouched=are_untouched)
     except CommandHitCorruption as hit:
         raise hit.corruption from None
     finally:
-        db.patches, db.ahead_ms, db.corrected_ms = before
+        db.patches, db.ahead_ms, db.pending_jump = before

@@ -293,7 +293,7 @@ class MigrationOps:
         """Raises `Ended` if the moved keys, or the target's own, would expire early on the later of the two clocks."""
         db = self._db
         skew_ms = self._time.exact_ahead_ms() - request.ahead_ms
-        if request.shift_ms:  # it is wrong if the two leaders are at different stages of following a jump
+        if request.shift_ms:  # the shift is wrong if only one of the leaders has accepted a jump
             skew_ms = max(skew_ms, db.ttl_base_ms - request.clock_ms)
         if skew_ms > CLOCK_SKEW_MS_MAX:
             raise _abort(f"the target shard's clock is {skew_ms} ms ahead of the source's; wait until they agree")

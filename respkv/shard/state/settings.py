@@ -15,6 +15,7 @@ from respkv.search.jobs import Compute, compute_inline
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks
 from respkv.shard.state.restriction import Restriction
 from respkv.shard.state.script_calls import NoServer, ScriptServer
+from respkv.system.pending_jump import PendingJump
 from respkv.version import REDIS_VERSION
 
 
@@ -50,8 +51,10 @@ class MachineSettings:
     """
     require_version: Callable[[int, str], None]
     """Raises RespError unless the cluster version is at least the given one, which the named feature needs."""
-    pending_jump_ms: Callable[[], int] = lambda: 0
-    """That of `TimeOfDay`."""
+    pending_jump: Callable[[], PendingJump | None] = lambda: None
+    """Returns the pending jump of the wall clocks, if any."""
+    protocol_of: Callable[[str], int] = lambda _node: 0
+    """Returns the protocol revision of a node, or 0 if it is not connected."""
     slow_s: float = math.inf
     """Commands that take at least this long are reported for the slow log."""
     busy_s: float = 0.0

@@ -9,7 +9,7 @@ import pytest
 
 from respkv.peers.messages import PING
 from respkv.tunables import Tunables
-from tests.sim.archiver import now_us, set_clocks
+from tests.sim.archiver import set_clocks
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 
@@ -86,15 +86,15 @@ def test_a_lock_that_is_taken_after_a_correction_outlasts_its_leader():
         assert 3580 < sim.call("c", "TTL lock") < 3600
 
 
-def test_a_correction_that_only_reaches_the_time_of_the_log_lengthens_nothing():
+def test_a_correction_that_only_reaches_the_time_of_the_log_lengthens_no_ttl():
     """The machine has booted late, with data."""
     with Sim(1, tunables=TUNABLES) as sim:
         sim.call("a", "SET older v EX 100")
         set_clocks(sim, a=-2 * HOUR_S)
         step_clocks(sim, 2 * HOUR_S)
-        execute(sim.connect("a"), "SET relative v EX 100", f"SET absolute v PXAT {now_us(sim) // 1000 + 100_000}")
+        sim.call("a", "SET newer v EX 100")
         sim.run(PENDING_S + 1)
-        assert [sim.call("a", f"TTL {key}") for key in ("relative", "absolute")] == [96, 96]
+        assert sim.call("a", "TTL newer") == 96
         assert 90 < sim.call("a", "TTL older") <= 96
 
 
@@ -145,15 +145,46 @@ def test_streams_use_the_corrected_time(nodes, step_s):
         execute(client, [b"XCLAIM", b"jobs", b"g", b"three", b"0", ids[2]])
         assert len(client("XPENDING jobs g - + 10")) == 3
         sim.run(PENDING_S + 2)
-        assert [idle_ms for _, _, idle_ms, _ in client("XPENDING jobs g - + 10")] == pytest.approx([5000] * 3, abs=600)
+        idle_ms = [row[2] for row in client("XPENDING jobs g - + 10")]
+        assert idle_ms == pytest.approx([5000 if step_s > 0 else 0] * 3, abs=600)  # the earlier time might be undone
 
 
-def test_a_brief_jump_makes_no_pending_entry_idle():
+@pytest.mark.parametrize("is_ahead", [False, True])
+@pytest.mark.parametrize("jump_s", [HOUR_S, -HOUR_S])
+def test_a_brief_jump_makes_no_pending_entry_idle_and_no_unix_time_early(jump_s, is_ahead):
     with Sim(1, tunables=TUNABLES) as sim:
-        client = sim.connect("a")
-        execute(client, "XGROUP CREATE jobs g 0 MKSTREAM", "XADD jobs * job 1", "XREADGROUP GROUP g one STREAMS jobs >")
+        client, deliver = sim.connect("a"), ["XADD jobs * job 1", "XREADGROUP GROUP g one STREAMS jobs >"]
+        client("XGROUP CREATE jobs g 0 MKSTREAM")
+        step_clocks(sim, -8 * HOUR_S * is_ahead)
+        sim.run(PENDING_S + 1)
+        at_s = round(sim["a"].wall_s()) + 600
+        execute(client, *deliver)
+        for step_s in (jump_s, -jump_s):
+            step_clocks(sim, step_s)
+            execute(client, *deliver, f"SET key v NX EXAT {at_s}")
+            assert client("XAUTOCLAIM jobs g two 60000 0")[1] == []
+        assert client("TTL key") >= 598
+
+
+def test_a_key_that_a_pending_jump_would_expire_has_a_ttl():
+    with Sim(1, tunables=TUNABLES) as sim:
+        sim.call("a", "SET key v EX 3600")
         step_clocks(sim, HOUR_S)
-        assert client("XAUTOCLAIM jobs g two 60000 0")[1] == []
+        sim.run(0.1)
+        assert sim.call("a", "PTTL key") == 1
+
+
+@pytest.mark.parametrize("step_s", [2 * HOUR_S, -8 * HOUR_S])
+def test_no_write_is_lost_in_the_moment_when_a_jump_is_accepted(step_s):
+    with Sim(1, tunables=Tunables(clock_jump_accepted_after_s=0.1)) as sim:
+        client = sim.connect("a")
+        for _ in range(4):  # at different moments between two ticks
+            step_clocks(sim, step_s)
+            for _ in range(60):
+                at_s = round(sim["a"].wall_s()) + 600
+                replies = execute(client, f"SET absolute v EXAT {at_s}", "SET relative v EX 600")
+                sim.run(0.003)
+                assert (replies, client("EXISTS absolute relative")) == ([b"OK"] * 2, 2)
 
 
 def test_an_entry_that_was_delivered_before_the_clock_was_set_back_is_still_listed():

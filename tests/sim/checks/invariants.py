@@ -273,8 +273,8 @@ class InvariantChecker:
         if is_slow and not self._world.excuses.grant("earlier timestamp (later one not logged)", was_discarded):
             raise Broken(f"the time of a shard advanced by {now_ms - then_ms} ms in {clock_s - then_s:.3f} s")
         right_ms = (self._world.now + UNIX_S) * 1000
-        ahead_ms = max(now_ms, machine.db.corrected_ms) - right_ms
         self._checks[Check.WRONG_CLOCK] += self._world.parameters.one_wrong_clock
+        ahead_ms = max([now_ms, *(machine.db.pending_jump or ())]) - right_ms
         if self._world.parameters.one_wrong_clock and ahead_ms > AHEAD_MS:
             raise Broken(f"the time of a shard is {ahead_ms:.0f} ms ahead of all clocks but one")
 

@@ -315,7 +315,7 @@ def one_clock_is_believed(replace: Replace) -> None:
 
 @mutation("a TTL counts from the shard's time, although that is about to jump")
 def ttl_ignores_pending_jump(replace: Replace) -> None:
-    replace(TimeOfDay, "pending_jump_ms", lambda self: 0)
+    replace(TimeOfDay, "pending_jump", lambda self: None)
 
 
 @mutation("a node tells its peers of a jump of its clock only with the next ping")

@@ -122,7 +122,7 @@ class RemoteSnapshot:
             self.node.call("BACKUP", "READ", "0", str(self.files[0][1]))
 
     def describe(self) -> SnapshotInfo | None:
-        """Returns None if the node's release or the user's ACL rules do not allow that."""
+        """Returns the snapshot's metadata, or None if the node's release or the user's ACL rules withhold it."""
         try:
             return msgspec.msgpack.decode(self.node.call("BACKUP", "INFO"), type=SnapshotInfo)
         except ClientError as error:
