@@ -209,7 +209,7 @@ class BlockedCall:
             self._end(reply)
             return
         assert self._waiting is not None
-        self._has_checked_keys |= self._waiting.has_checked_keys and not is_lost
+        self._has_checked_keys = not is_lost and (self._has_checked_keys or self._waiting.has_checked_keys)
         if self._may_end:
             self._end(self._final_reply)
         else:

@@ -52,13 +52,14 @@ from respkv.shard.pipeline.callers import submit
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.undelivered import Release, Undelivered, log_undelivered
 from respkv.shard.protocol.blocking import NEW, PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw
-from respkv.shard.protocol.entry import Origin, decode_replies, encode_replies
+from respkv.shard.protocol.entry import OMITTED_REPLY, Origin, decode_replies, encode_replies
 from respkv.shard.protocol.messages import ClientServed, Send
 from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.runs import command_of, wrap_like
 from respkv.shard.state.executor import Result
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
+from respkv.shard.state.wait_queues import is_blocking_read
 
 REGISTER_EVERY_S: Final = 5.0
 
@@ -136,6 +137,7 @@ class BlockedClients:
         blocked = BlockedClient(
             client, self._number, arrived_ms, command, answer, on_queued, REROUTED if is_rerouted else NEW
         )
+        blocked.leader_view = self._leader_view()
         self._clients[self._number] = blocked
         self._register(blocked)
         return blocked
@@ -240,11 +242,20 @@ class BlockedClients:
 
     def _on_withdrawn(self, blocked: BlockedClient, reply: Any, known: int) -> None:
         if reply is None:
-            self.complete(blocked.number, blocked.timeout_reply)
+            self.complete(blocked.number, OMITTED_REPLY if self._must_read_again(blocked) else blocked.timeout_reply)
         elif reply != UNKNOWN:
             self.complete(blocked.number, reply[0])
         elif not self._retry_from_log(blocked, known, self._withdraw):
             self._start_search(blocked)
+
+    def _leader_view(self) -> object:
+        return self._changes, self._leadership.leader
+
+    def _must_read_again(self, blocked: BlockedClient) -> bool:
+        """Whether a withdrawn client is a stream reader whose reply may have been lost, which no leader remembers."""
+        if blocked.answer is None or blocked.leader_view == self._leader_view():
+            return False
+        return command_of(blocked.command)[1][0] != PEEK_OP and is_blocking_read(blocked.command)
 
     def _retry_from_log(self, blocked: BlockedClient, known: int, retry: Callable[[BlockedClient], None]) -> bool:
         """Retries a request after the leader could not tell whether an entry after index `known` served the client.

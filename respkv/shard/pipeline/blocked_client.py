@@ -55,6 +55,7 @@ class BlockedClient:
         timeout_reply: what it gets if its withdrawal shows that it was not served.
         logged_reply: its reply in the state SERVED.
         deadline: when its log search or the state SERVED ends.
+        leader_view: the count of leader changes and broken links, and the leader, when the command was submitted.
     """
 
     client: Any
@@ -69,3 +70,4 @@ class BlockedClient:
     timeout_reply: Reply = None
     logged_reply: Reply = None
     deadline: float = 0.0
+    leader_view: object = None

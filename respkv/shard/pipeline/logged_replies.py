@@ -32,8 +32,6 @@ from respkv.shard.state.wait_queues import is_blocking_read
 
 OMITS_SINCE_PROTOCOL: Final = 3
 """Nothing is omitted for a node of an earlier protocol revision, which would not wait for the response."""
-REPEATS_XREAD_SINCE_PROTOCOL: Final = 4
-"""A node of an earlier protocol revision would fail a blocking XREAD instead of repeating it."""
 SHORT_REPLY_BYTES: Final = 1 << 10
 """A reply up to this size is never omitted, so that other clients' large reads do not make it fail."""
 _STORE_OPTIONALLY: Final = frozenset((b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER"))

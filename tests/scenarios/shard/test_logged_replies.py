@@ -202,11 +202,8 @@ FEED = [[b"feed", [[b"1-0", [b"text", TEXT]]]]]
 ADD = ["XADD", "feed", "1", "text", TEXT]
 
 
-def follow(
-    sim,
-    names,
-):
-    readers = [sim.send(name, "XREAD BLOCK 0 STREAMS feed $") for name in names]
+def follow(sim, names, timeout_ms=0):
+    readers = [sim.send(name, f"XREAD BLOCK {timeout_ms} STREAMS feed $") for name in names]
     sim.run(0.2)
     return readers
 
@@ -235,6 +232,14 @@ def test_the_entries_that_a_blocking_read_finds_at_once_are_logged_only_for_an_e
     assert (logged_bytes(sim, before) > len(TEXT)) == is_logged
 
 
+def test_a_reader_on_a_node_of_an_earlier_release_gets_its_lost_reply_from_the_log(sim):
+    sim["b"].greeting = Greeting(NEWEST_VERSION, protocol=3)
+    (reader,) = follow(sim, "b")
+    sim.hold(SERVED)
+    sim.call("a", ADD)
+    assert reader.reply() == FEED
+
+
 def lose_leader_or_link(sim, name, fault):
     if fault == "killed":
         sim.kill("a")
@@ -246,8 +251,9 @@ def lose_leader_or_link(sim, name, fault):
 
 @pytest.mark.parametrize("name", "bd")
 @pytest.mark.parametrize("fault", ["killed", "silent", "reconnected"])
-def test_a_reader_whose_reply_is_lost_is_served_again(sim, name, fault):
-    (reader,), lost = follow(sim, name), sim.hold(SERVED)
+@pytest.mark.parametrize("timeout_ms", [0, 300])
+def test_a_reader_whose_reply_is_lost_is_served_again_also_after_its_timeout(sim, name, fault, timeout_ms):
+    (reader,), lost = follow(sim, name, timeout_ms), sim.hold(SERVED)
     sim.call("a", ADD)
     sim.wait_caught_up()
     assert lost.messages
