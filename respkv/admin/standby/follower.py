@@ -232,7 +232,9 @@ class ArchiveFollower:
         own_us = position.time_us or position.partial_us
         if self._resyncs:
             point = newest_point(catalog, self._timeline, _warn)
-            if point.time_us < own_us and self._timeline in (None, position.timeline):
+            # A later timeline has later data, even if the clocks were set back.
+            is_older = point.time_us < own_us and point.period.timeline <= position.timeline
+            if is_older and self._timeline in (None, position.timeline):
                 reason = f"the newest restorable point is older than the standby's data of {format_time(own_us)}"
                 raise NotRestorable(reason, catalog.periods())
         else:

@@ -275,6 +275,14 @@ def test_a_resynchronization_keeps_what_is_not_selected(standby, scope):
     assert (standby.state(), standby.call.pipeline(*QUERIES[:2])) == expected
 
 
+def test_a_standby_is_resynchronized_from_a_later_timeline_although_the_clock_was_set_back(standby):
+    standby.follow()
+    position = standby.position()
+    standby.call(["SET", "respkv:standby", replace(position, timeline=0, time_us=position.time_us + 10**9).encode()])
+    standby.follow(resyncs=True)
+    standby.assert_current()
+
+
 def test_only_a_standby_of_this_archive_is_resynchronized_without_consent(standby):
     standby.follow()
     position = standby.position()
