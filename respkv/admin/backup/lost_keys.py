@@ -14,9 +14,18 @@ from contextlib import suppress
 from hashlib import blake2b
 from itertools import permutations
 
+from respkv.keyspace.collections.shifting import shifted_row
 from respkv.keyspace.collections.tree import collection_id_and_last, with_collection_id
 from respkv.keyspace.slots import load_slot_record, slot_of_stored
-from respkv.keyspace.system import COLLECTION_ID_BYTES, INTENT_KEY, PAGES_BUCKET, TYPE, page_key, parse_page_key
+from respkv.keyspace.system import (
+    COLLECTION_ID_BYTES,
+    INTENT_KEY,
+    PAGES_BUCKET,
+    TYPE,
+    page_key,
+    parse_page_key,
+    timer_key,
+)
 from respkv.keyspace.values import TREE_FLAG
 from respkv.shard.protocol.cross_shard import decode_intent
 from respkv.shard.protocol.entry import columns_of, rows_of
@@ -50,9 +59,22 @@ class LostKeys:
                 with suppress(Damaged):
                     if not is_readable(target, key) and slot_of_stored(owner := _owner_of(target, key)) in moved:
                         copies = _value(source, key, released.epoch) if key == owner else _page(source, target, key)
+                        shift_ms = _shift_ms(source, target, owner)
                         for name, records in copies:
                             if records:
-                                replace(target, {name: records})
+                                replace(target, {name: [_shifted(name, each, shift_ms) for each in records]})
+
+
+def _shift_ms(source: Engine, target: Engine, key: bytes) -> int:
+    """Returns what the migration has added to the expiries of a key. Its marker and its timer show that."""
+    for each in (key, timer_key(key)):
+        if (before_ms := source.stored_expiry(each)) and (after_ms := target.stored_expiry(each)):
+            return after_ms - before_ms
+    return 0
+
+
+def _shifted(key: bytes, record: Record, shift_ms: int) -> Record:
+    return Record(*shifted_row((key, *record), shift_ms)[1:]) if shift_ms else record
 
 
 def _owner_of(engine: Engine, key: bytes) -> bytes:

@@ -13,6 +13,7 @@ from respkv.admin.standby.position import StandbyError
 from respkv.admin.transfer import files
 from respkv.keyspace import rdb
 from respkv.shard.state import clock
+from respkv.storage.unreadable import mark
 from respkv.tunables import Tunables
 from tests.sim.archiver import SimArchiver, now_us, period_of, set_clocks
 from tests.sim.checks import invariants
@@ -20,6 +21,7 @@ from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.slot_moves import finish_move, hand_over, stage
 from tests.sim.standby import Recording, Standby
+from tests.sim.storage import trim_logs
 
 pytestmark = pytest.mark.slow
 
@@ -176,6 +178,21 @@ def test_a_restore_infers_the_difference_if_an_earlier_release_has_written_the_a
         assert restored_ttls(archiver, sim) == pytest.approx(
             dict.fromkeys(["ahead{g}", "other{a}", "field"], 1800), abs=2
         )
+
+
+def test_a_lost_key_that_has_moved_to_a_shard_that_is_ahead_is_restored_with_its_expiries():
+    with Sim(1, shards=3, read_cache_bytes=0) as sim:
+        put_ahead(sim, 2)
+        sim.connect("a").pipeline("SET string{g} v EX 1800", "HSETEX hash{g} EX 1800 FIELDS 1 field v")
+        began_at = sim.world.now
+        trim_logs(sim, force=True)  # otherwise the node repairs the keys from its log
+        archiver = SimArchiver(sim)
+        mark(sim.replica("a", 1).engine, [b"string{g}", b"hash{g}"])
+        stage(sim, "g", target=2)
+        finish_move(sim)
+        archiver.catch_up()
+        left_s = 1800 - (sim.world.now - began_at)
+        assert restored_ttls(archiver, sim) == pytest.approx({"string{g}": left_s, "field": left_s}, abs=2)
 
 
 # -- standbys
