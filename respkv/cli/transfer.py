@@ -271,8 +271,9 @@ def _replicate(address: Address, tunables: Tunables) -> Replication:
 
 
 def _import_by_scan(addresses: Sequence[Address], job: Import, refusal: ReplicationRefused) -> None:
+    reason = str(refusal).strip().replace("`", "'")  # a command in backticks would be completed with the target's URL
     warn(
-        f"{addresses[0]} refuses replication ({str(refusal).strip()}), so it is copied with SCAN and DUMP. This copy "
+        f"{addresses[0]} refuses replication ({reason}), so it is copied with SCAN and DUMP. This copy "
         "is not one point in time, and later writes are not followed: stop all writes first, and verify the result "
         "with `respkv compare`"
     )
