@@ -79,7 +79,9 @@ class Mirroring(ExitStack):
         self.sources = [shard(f"source{n}", tunables, lambda each, n=n: self.feed(n, each)) for n in range(shards)]
         self.target = target or shard("target", DEFAULT_TUNABLES)
         replay = SimpleNamespace(
-            lost_keys=LostKeys(), open_shards=lambda: [(n, opened(str(n), engine)) for n in range(shards)]
+            ahead_ms=lambda _shard, _engine: 0,
+            lost_keys=LostKeys(),
+            open_shards=lambda: [(n, opened(str(n), engine)) for n in range(shards)],
         )
         self.mirror = Mirror(replay, RestoreScope(pattern=pattern), self)
 
