@@ -95,6 +95,7 @@ class SimPeers:
             self._core.time_of_day.on_peer_time(peer, unix_ms)
             self.vetter.on_ping(peer, claim)
         elif message[0] in CONTROL_KINDS:
+            self._node.world.checks[Check.WRONG_DIRECTORY] += self._node.own_directory is not None
             self.vetter.receive(peer, message)
         elif peer in self.links:
             self._core.deliver(peer, message)
@@ -106,8 +107,6 @@ class SimPeers:
 
     def close(self, name: str, reason: str) -> None:
         world = self._node.world
-        ends = world.nodes.keys() & {self._node.name, name}
-        world.checks[Check.WRONG_DIRECTORY] += any(world.nodes[each].own_directory is not None for each in ends)
         world.network.unlink(self._node.name, name)
         world.at(world.now + PING_S, None, world.network.redial)
 

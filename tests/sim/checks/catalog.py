@@ -66,23 +66,28 @@ def _has_kind(*names: str) -> Callable[[Parameters], bool]:
     return lambda parameters: any(name in parameters.kinds for name in names)
 
 
+def _expects(*faults: str) -> Callable[[Parameters], bool]:
+    """The seed injects at least one of these faults, on average."""
+    return lambda each: each.steps * sum(each.faults.get(name, 0) for name in faults) >= sum(each.faults.values())
+
+
 # What a seed needs for a check. Any seed may run the others.
 _NEEDS: dict[Check, Callable[[Parameters], object]] = {
     Check.MATCH_INDEX: lambda each: each.appendfsync == "always",
     Check.CONFIGURATION_EPOCH: lambda each: each.requests,
     Check.CONFIGURATION_IN_LOG: lambda each: each.requests,
     Check.LEASE_HOLDER_CURRENT: lambda each: each.read_mode == "lease",
-    Check.LEASE_EXCLUSIVITY: lambda each: each.read_mode == "lease" and each.faults.get("pause"),
+    Check.LEASE_EXCLUSIVITY: lambda each: each.read_mode == "lease",
     Check.WRONG_CLOCK: lambda each: each.one_wrong_clock,
     Check.LEADER_STAYS: lambda each: each.leader_stays,
-    Check.WRONG_DIRECTORY: lambda each: each.mistakes and not each.leader_stays,
-    Check.RUN_ALONE: lambda each: each.mistakes and not each.leader_stays,
+    Check.WRONG_DIRECTORY: _expects("swap directories", "copy directory", "run alone"),
+    Check.RUN_ALONE: lambda each: not each.requests and _expects("run alone")(each),
     Check.SLOT_WRITES: lambda each: each.migrates,
     Check.HANDOVER: lambda each: each.migrates,
     Check.SLOTS_MATCH_MAP: lambda each: each.migrates,
     Check.BLOCKING_READS: lambda each: each.has_cold_reads,
     Check.COLD_READ_ORDER: lambda each: each.has_cold_reads,
-    Check.JOURNAL_DAMAGE: lambda each: each.corrupts and each.appendfsync == "always",
+    Check.JOURNAL_DAMAGE: lambda each: each.appendfsync == "always" and _expects("corrupt journals")(each),
     Check.REPAIR: lambda each: each.corrupts,
     Check.LAST_COPY: lambda each: each.loses_copies,
     Check.CHANGES_END: lambda each: each.requests,

@@ -33,7 +33,7 @@ from respkv import errors
 from respkv.fileio.checksum import crc32
 from respkv.raft.chunking import PIECE
 from respkv.raft.configuration import CONFIGURATION, Configuration
-from respkv.raft.log import NO_OP, VoterStatus
+from respkv.raft.log import VoterStatus
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.leftovers import forgotten_shards, leftovers
 
@@ -158,6 +158,9 @@ class InvariantChecker:
         if not group.leader:
             self._check_leader_may_change(replica)
             return
+        has_predecessor = replica.shard.id in self._led_since
+        # `check_after_event` follows, and objects if the predecessor still has its lease.
+        self._checks[Check.LEASE_EXCLUSIVITY] += has_predecessor and self._world.read_mode == "lease"
         self._led_since[replica.shard.id] = self._world.now
         shard, term, log = replica.shard.id, group.term, group.log
         self._checks[Check.ELECTION_SAFETY] += 1
@@ -212,7 +215,6 @@ class InvariantChecker:
     def _check_leases(self, shard: int) -> None:
         """Checks the lease invariants, which only two leaders can violate."""
         holders = self._lease_holders(shard)
-        self._checks[Check.LEASE_EXCLUSIVITY] += bool(holders)
         if len(holders) > 1:
             raise Broken(f"shard {shard}: {[r.node for r in holders]} hold a lease at the same time")
         if holders:
@@ -266,11 +268,11 @@ class InvariantChecker:
             then_s = max(then_s, self._applied_at.get(machine.engine, then_s))
             if machine.engine.clock_ms < then_ms and self._is_applied(machine):  # the last execution wrote no entry
                 then_s, then_ms = self._applied_at.get(machine.engine, then_s), machine.engine.clock_ms
-        # A timestamp binds nothing if no entry has it: that of an aborted round, or one that a timer has only read.
+        # The previous execution may have been discarded, as an aborted round is. Its timestamp then binds nothing.
         was_discarded = now_ms < then_ms and machine.engine.clock_ms < then_ms and self._is_applied(machine)
         is_slow = now_ms - then_ms < (clock_s - then_s) * 1000 * SLOWEST - STEP_MS
         self._checks[Check.CLOCK_RATE] += 1
-        if is_slow and not self._world.excuses.grant("earlier timestamp (later one not logged)", was_discarded):
+        if is_slow and not self._world.excuses.grant("earlier timestamp (discarded execution)", was_discarded):
             raise Broken(f"the time of a shard advanced by {now_ms - then_ms} ms in {clock_s - then_s:.3f} s")
         right_ms = (self._world.now + UNIX_S) * 1000
         self._checks[Check.WRONG_CLOCK] += self._world.parameters.one_wrong_clock
@@ -279,13 +281,9 @@ class InvariantChecker:
             raise Broken(f"the time of a shard is {ahead_ms:.0f} ms ahead of all clocks but one")
 
     def _is_applied(self, machine: Machine) -> bool:
-        """Returns whether the machine's replica has no entry in flight that has a timestamp."""
+        """Returns whether the machine's replica has no entry in flight."""
         groups = [each.group for node in self._world.up() for each in node.replicas.values() if each.machine is machine]
-        return all(
-            group.log[index - group.log.base_index][0][0] in (NO_OP[0], CONFIGURATION)
-            for group in groups
-            for index in range(max(group.applied, group.log.base_index) + 1, group.log.last_index + 1)
-        )
+        return all(group.applied == group.log.last_index for group in groups)
 
     def check_failed_batch(self, shard: int, deadline: float, error: RespError) -> None:
         """Checks a batch that is failed to its client. One that was not applied must be retried until its deadline."""
