@@ -108,7 +108,7 @@ FAMILIES = {
     "lost blocks": (LOST_BLOCKS_FROM + 4, 29, ("corrupt copies", "damaged_files_kept")),
     "combinations": (COMBINED_FROM + 24, 4, ("completed: shard", Check.REPAIR, Check.DEGRADED_WRITES)),
     "cold reads": (COLD_FROM + 52, 8, ("cold read", "evicted after its fetch", "reads hang", "migration_copied")),
-    "slow links": (SLOW_LINKS_FROM + 2, 6, ("large response on a slow link",)),
+    "slow links": (SLOW_LINKS_FROM + 6, 6, ("large response on a slow link",)),
     "connection order": (
         ORDER_FROM + 23,
         12,
