@@ -108,9 +108,7 @@ def _only_reports(statement) -> bool:
 
 def _mutated_source(node, operator, index: int) -> str:
     """Mutates a copy of the node, so that the parsed module stays usable."""
-    siblings, clone = node.parent.children, copy.copy(node)
-    if hasattr(node, "children"):
-        clone.children = list(node.children)
+    siblings, clone = node.parent.children, copy.deepcopy(node, {id(node.parent): node.parent})
     at = next(at for at, each in enumerate(siblings) if each is node)
     siblings[at] = operator.mutate(clone, index)
     source = node.get_root_node().get_code()
