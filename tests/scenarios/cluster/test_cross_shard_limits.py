@@ -11,11 +11,13 @@ import pytest
 import redis
 from msgspec.structs import replace
 
+from respkv import errors
 from respkv.keyspace.view import ReadView
 from respkv.net.schema import Message
 from respkv.peers import codec
 from respkv.server.dispatch.cross_shard import reads
 from respkv.shard.cross_shard.messages import ANNOUNCING_ROUNDS_FROM, Executed, ReplySizes
+from respkv.shard.cross_shard.participant import Participant
 from respkv.tunables import Tunables
 from tests.scenarios.cluster.rounds import Node
 
@@ -126,3 +128,20 @@ def test_keys_is_measured_before_it_is_sent(node: Node) -> None:
             node.client.keys()
         assert [type(part[2]) for part in parts] == [int] * 3
         assert sorted(node.client.keys("1*")) == sorted(name for name in names if name[0] == "1")
+
+
+def test_an_element_stays_in_its_list_if_the_other_shard_cannot_take_it(node: Node) -> None:
+    def refuse_push(self: Participant, part: Any, local: Any, args: list[bytes], meter: Any) -> Any:
+        return errors.batch_too_large(0) if args[0] == b"LPUSH" else execute(self, part, local, args, meter)
+
+    node.client.rpush(node.b, "job")
+    execute = Participant._execute
+    with patch.object(Participant, "_execute", refuse_push):
+        assert node.send(f"LMOVE {node.b} {node.c} LEFT LEFT").outcome() == "ERR"
+    assert (node.client.keys(), node.client.lrange(node.b, 0, -1)) == ([node.b], ["job"])
+
+
+def test_a_transaction_applies_nothing_if_the_replies_of_one_participant_exceed_the_limit(node: Node) -> None:
+    node.client.set(node.b, "v" * 200_000)
+    assert node.send("MULTI", f"INCR {node.c}", *[f"GET {node.b}"] * 3, "EXEC").outcomes()[-1] == "ERR"
+    assert node.client.keys() == [node.b]

@@ -137,6 +137,23 @@ def test_the_read_cache_does_not_keep_an_expiry_whose_entry_is_lost():
         assert (sim.call("a", "GET k"), sim.call("a", "TTL k")) == (b"v" * 2000 + b"w", -1)
 
 
+def test_a_page_that_is_evicted_while_its_change_is_in_flight_is_not_read_from_disk():
+    with Sim(tunables=Tunables(page_items_max=4)) as sim:
+        for key in "kj":
+            sim.call("a", f"HSET {key} " + " ".join(f"{field} 0" for field in "abcdefghijkl"))
+        sim.replica("a").machine.db.pages.limit(1)
+        pipelines = "HINCRBY k a 1;HINCRBY k l 1", "HINCRBY j a 1;HINCRBY j l 1", "HINCRBY k a 1;HINCRBY k l 1"
+        assert in_sequence(sim, *pipelines)[0] == [1, 1, 2]
+        assert sim.call("a", "HMGET k a l") == [b"2", b"2"]
+
+
+def test_a_large_string_keeps_its_value_through_changes_of_its_expiry_in_flight():
+    with Sim() as sim:
+        sim.call("a", ["SET", "k", "v" * 2000, "EX", 30])
+        assert in_sequence(sim, "PERSIST k", "EXPIRE k 90", "PERSIST k") == ([1, 1, 1], 3)
+        assert (sim.call("a", "GET k"), sim.call("a", "TTL k")) == (b"v" * 2000, -1)
+
+
 @finds("replaced_pages_kept")
 def test_a_list_does_not_reappear_when_the_string_that_replaces_it_gets_an_expiry():
     with Sim() as sim:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -15,6 +16,7 @@ from respkv.shard.protocol.runs import BY_OP, LargePut, Ops
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, exec_args
 from respkv.shard.state import legacy
 from respkv.shard.state.machine import Machine
+from respkv.storage.errors import Damaged
 from tests.support.one_leader import Leader, T, leading, old_entry, ops, puts
 
 VALUE = b"x" * 5000
@@ -87,3 +89,10 @@ def test_chunked_legacy_entries_are_applied_in_slices(replicas: list[Leader]) ->
             count += 1
         assert count > 1
         assert values(replica, b"long", b"copy", b"k") == [value, value, b"1"]
+
+
+def test_a_corrupt_record_is_reported_as_it_is_for_any_other_entry(replicas: list[Leader]) -> None:
+    add(replicas, puts(b"k", b"1"))
+    engine = replicas[0].engine
+    with patch.object(engine, "find", side_effect=Damaged(engine.path, 0, "bad checksum")), pytest.raises(Damaged):
+        add(replicas, ops("APPEND k 2"))

@@ -148,3 +148,9 @@ def test_corruption_identifies_its_command_and_leaves_no_effects(leader: Leader)
         leader.run(ops("INCR n"), puts(b"plain", b"1"), ops("GET n", "APPEND bad x", "INCR n"))
     assert raised.value.position == 2
     assert leader("GET n", "GET plain", "SET bad again", "GET bad") == [b"1", None, OK, b"again"]
+
+
+def test_a_string_that_is_set_again_in_the_same_entry_is_no_longer_raw(leader: Leader) -> None:
+    result = leader.run(ops("SET k 1", "APPEND k 2", "OBJECT ENCODING k", "SET k 3 EX 9", "OBJECT ENCODING k"))
+    assert leader.commit(result)[2::2] == [b"raw", b"int"]
+    assert leader("OBJECT ENCODING k") == [b"int"]

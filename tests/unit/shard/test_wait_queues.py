@@ -77,6 +77,20 @@ def test_a_discarded_run_leaves_the_queues_unchanged(leader: Leader) -> None:
     assert run(leader, withdraw(1, 1), withdraw(2, 1)) == [[[b"k", b"a"]], None]
 
 
+def test_a_waiter_gets_one_element_however_many_runs_were_discarded(leader: Leader) -> None:
+    run(leader, block(1))
+    leader.run(Ops([PUSH]))
+    leader.run(Ops([[b"INCR", b"other"]]))
+    assert run(leader, PUSH, PUSH, PUSH, [b"LLEN", b"k"]) == [1, 1, 2, 2]
+
+
+def test_a_discarded_run_does_not_bring_back_the_waiter_of_a_lost_node(leader: Leader) -> None:
+    run(leader, block(1))
+    leader.run(Ops([PUSH]))
+    assert leader.machine.wait_queues.lose("n2")
+    assert run(leader, PUSH, [b"LLEN", b"k"]) == [1, 1]
+
+
 def test_a_leader_does_not_serve_a_client_that_another_may_have_served(leader: Leader) -> None:
     run(leader, block(1))
     run(leader, PUSH)

@@ -24,13 +24,14 @@ from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
 from respkv.shard.migration import copy
 from respkv.shard.protocol.blocking import Block
 from respkv.shard.protocol.cross_shard import CROSS_OP, VALIDATE_OP
-from respkv.shard.protocol.migration import ACCEPTED, AdoptEpoch, outdated_routing, request_args
+from respkv.shard.protocol.migration import ACCEPTED, AdoptEpoch, not_caught_up, outdated_routing, request_args
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SWEEP_OP
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 from respkv.shard.state.restriction import Restriction
 from respkv.storage.record import Record
 from tests.scenarios.shard.migration.support import MigrationSim, movers_paused
+from tests.sim.slot_moves import finish_move
 from tests.support.one_leader import watched
 from tests.support.type_samples import UNKNOWN_TYPE
 
@@ -289,6 +290,16 @@ def test_a_handover_waits_for_a_backlog(sim):
         assert "not copied enough" in sim.try_handover().text
     sim.run_until(lambda: len(sim.machine(2).engine) == count)
     assert sim.try_handover() is None
+
+
+def test_a_handover_waits_for_the_keys_that_the_scan_has_yet_to_find(sim):
+    sim("SET {g}1 v")
+    with patch.object(copy.SlotCopy, "_refill"):
+        sim.begin("g")
+        sim.run_until(lambda: sim.machine(2).db.slot_record.importing)
+        assert sim.try_handover() == not_caught_up()
+    finish_move(sim)
+    assert sim("GET {g}1") == b"v"
 
 
 def test_the_handover_includes_a_part_that_the_target_has_not_written(sim):
