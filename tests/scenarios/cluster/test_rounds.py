@@ -227,3 +227,12 @@ def test_a_bug_that_produces_an_invalid_part_fails_only_its_transaction(node: No
             node.client.mset({node.a: 1, node.b: 1})
         assert node.client.dbsize() == 0
     node.client.mset({node.a: 1, node.b: 1})
+
+
+def test_a_transaction_is_repeated_if_its_participant_knows_no_leader(node: Node) -> None:
+    node.drops = lambda message: type(message) is Execute
+    client = node.send("MULTI", f"INCR {node.a}", f"INCR {node.b}", "EXEC")
+    request = node.wait_for(Execute)
+    node.drops = lambda _message: False
+    node.sim.act("a", lambda: node.deliver("a", Unavailable(1, request.round, None)))
+    assert client.outcomes()[-1] == [1, 1]

@@ -13,6 +13,7 @@ from respkv.peers.codec import encode
 from respkv.raft import chunking
 from respkv.raft.messages import ACK, APPEND
 from respkv.reply import Simple
+from respkv.shard.overload.costs import signature_of
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
 from respkv.shard.protocol.blocking import Block
 from respkv.shard.protocol.entry import Origin, encode_entry, encode_replies
@@ -423,3 +424,19 @@ def test_the_log_shows_what_a_leader_has_forgotten_about_a_blocked_client(sim, e
         sim.call("a", "RPUSH jobs later")
         assert client.reply() == [b"jobs", b"later"]
     assert not sim.handle("d").blocked.unresolved()
+
+
+def test_a_refused_write_that_turns_out_to_be_costly_keeps_its_place_before_the_next_one(sim):
+    sim.call("d", "RPUSH order 0")
+    requests, refusals, client = sim.hold(FORWARD), sim.hold(FORWARDED), sim.connect("d")
+    for command in ("LINSERT order AFTER 0 1", f"RPUSH order {'2' * 200}"):
+        client.send(command)
+        sim.run(0.01)
+    assert len(requests.messages) == 2
+    sim.transfer(0, "b")
+    requests.release()
+    sim.run_until(lambda: len(refusals.messages) == 2)
+    sim.handle("d").budget.note_measured([(signature_of(b"LINSERT order AFTER 0 1".split()), 0.1)])
+    sim.deliver(*refusals.messages.pop(0))
+    refusals.release()
+    assert client.outcomes() == [2, 3]

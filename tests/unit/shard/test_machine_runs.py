@@ -14,7 +14,9 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.events import EXPIRED, GENERIC, MISS, STRING, Event, Observer
 from respkv.keyspace.usage import Frequency
 from respkv.reply import OK
+from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption
+from respkv.shard.state.scripts import UNSTORED_BYTES_MAX
 from tests.support.one_leader import Leader, corrupt_on_disk, leading, ops, puts
 
 
@@ -154,3 +156,10 @@ def test_a_string_that_is_set_again_in_the_same_entry_is_no_longer_raw(leader: L
     result = leader.run(ops("SET k 1", "APPEND k 2", "OBJECT ENCODING k", "SET k 3 EX 9", "OBJECT ENCODING k"))
     assert leader.commit(result)[2::2] == [b"raw", b"int"]
     assert leader("OBJECT ENCODING k") == [b"int"]
+
+
+def test_read_only_scripts_can_fill_their_cache_again_after_a_leader_change(leader: Leader) -> None:
+    for number in range(3):
+        script = (b"return %d" % number).ljust(UNSTORED_BYTES_MAX)
+        assert leader.commit(leader.run(Ops([[b"EVAL_RO", script, b"0"]]))) == [number]
+        leader.machine.reset_leader_state()

@@ -12,10 +12,12 @@ import pytest
 from respkv import errors
 from respkv.admin.transfer.dumping import live_keys
 from respkv.commands.core.table import Growth
+from respkv.control.planning import planner
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import Observer
 from respkv.keyspace.hash_slot import slot_of
+from respkv.keyspace.slots import CopyAttempt
 from respkv.keyspace.system import PAGES_BUCKET, TIMERS_BUCKET
 from respkv.keyspace.values import ChangeInFlight
 from respkv.keyspace.victims import victims
@@ -24,14 +26,22 @@ from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
 from respkv.shard.migration import copy
 from respkv.shard.protocol.blocking import Block
 from respkv.shard.protocol.cross_shard import CROSS_OP, VALIDATE_OP
-from respkv.shard.protocol.migration import ACCEPTED, AdoptEpoch, not_caught_up, outdated_routing, request_args
+from respkv.shard.protocol.migration import (
+    ACCEPTED,
+    REFUSED,
+    AdoptEpoch,
+    Import,
+    not_caught_up,
+    outdated_routing,
+    request_args,
+)
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SWEEP_OP
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 from respkv.shard.state.restriction import Restriction
 from respkv.storage.record import Record
 from tests.scenarios.shard.migration.support import MigrationSim, movers_paused
-from tests.sim.slot_moves import finish_move
+from tests.sim.slot_moves import finish_move, submit_change
 from tests.support.one_leader import watched
 from tests.support.type_samples import UNKNOWN_TYPE
 
@@ -290,6 +300,25 @@ def test_a_handover_waits_for_a_backlog(sim):
         assert "not copied enough" in sim.try_handover().text
     sim.run_until(lambda: len(sim.machine(2).engine) == count)
     assert sim.try_handover() is None
+
+
+def test_a_migration_that_is_cancelled_before_its_first_request_ends_and_refuses_that_request(sim):
+    with movers_paused():
+        sim.begin("g")
+        submit_change(sim, partial(planner.cancel, rolls_back=False))
+        sim.run(1)
+        assert sim.world.cluster_map.change is not None
+    sim.wait_for_change()
+    late = Import(CopyAttempt(sim.migration.id, 1, 1), frozenset(sim.migration.slots))
+    assert sim.on(2, request_args(late)) == REFUSED
+
+
+def test_shard_0_takes_over_slots_after_it_was_idle(sim):
+    sim("MSET {a}1 v {g}1 v")
+    sim.stage("g", target=0)
+    with movers_paused():
+        sim.run(2)
+        assert sim.try_handover() is None
 
 
 def test_a_handover_waits_for_the_keys_that_the_scan_has_yet_to_find(sim):
