@@ -10,7 +10,6 @@ import itertools
 import logging
 import os
 import random
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
@@ -26,7 +25,6 @@ from respkv.raft import journal as journal_module
 from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import ShardLog
 from respkv.reply import LargeBulk, RespError
-from respkv.server.host.waiter_nodes import WaiterNodes
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline import reads as reads_module
@@ -104,8 +102,7 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
 
         def next_timestamp_ms(self) -> int:
             now_ms = super().next_timestamp_ms()
-            if sys._getframe(1).f_code is not WaiterNodes.tick.__code__:  # it only reads the time, and stamps no entry
-                world.invariants.check_timestamp(self, now_ms)
+            world.invariants.check_timestamp(self, now_ms)
             return now_ms
 
         def apply(self, index: int, term: int, now_ms: int, columns: Any, *args: Any, **options: Any) -> None:
