@@ -139,12 +139,15 @@ def test_the_read_cache_does_not_keep_an_expiry_whose_entry_is_lost():
 
 def test_a_page_that_is_evicted_while_its_change_is_in_flight_is_not_read_from_disk():
     with Sim(tunables=Tunables(page_items_max=4)) as sim:
-        for key in "kj":
-            sim.call("a", f"HSET {key} " + " ".join(f"{field} 0" for field in "abcdefghijkl"))
-        sim.replica("a").machine.db.pages.limit(1)
-        pipelines = "HINCRBY k a 1;HINCRBY k l 1", "HINCRBY j a 1;HINCRBY j l 1", "HINCRBY k a 1;HINCRBY k l 1"
-        assert in_sequence(sim, *pipelines)[0] == [1, 1, 2]
-        assert sim.call("a", "HMGET k a l") == [b"2", b"2"]
+        sim.call("a", "HSET k " + " ".join(f"{field} 0" for field in range(200)))
+        sim.restart("a")
+        sim.wait_ready()
+        acks, pages = sim.hold(ACK, targets="a"), sim.replica("a").machine.db.pages
+        first = send(sim, "HINCRBY k 0 1")
+        pages.limit(2 * pages.used_bytes)
+        second = send(sim, "MULTI", *(f"HGET k {field}" for field in range(100, 200)), "HINCRBY k 0 1", "EXEC")
+        acks.release()
+        assert (first.reply(), second.outcomes()[-1][-1]) == (1, 2)
 
 
 def test_a_large_string_keeps_its_value_through_changes_of_its_expiry_in_flight():

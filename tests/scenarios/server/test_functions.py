@@ -73,7 +73,7 @@ def test_a_script_runs_only_as_its_first_line_and_its_command_allow(wire):
         ("EVAL_RO", f"#!lua\n{write}"): "Can not execute a script with write flag using *_ro command",
         ("EVAL_RO", write): refused,
         ("EVAL_RO", "return redis.call('PUBLISH', 'channel', 'm')"): refused,
-        ("EVAL", "return redis.call('MULTI')"): "This Redis command is not allowed from script",
+        ("EVAL", "return redis.call('EVAL', 'return 1', 0)"): "This Redis command is not allowed from script",
         ("EVAL", "return redis.call('NOTHING')"): "Unknown Redis command called from script",
         ("EVAL", "return redis.call('GET')"): "Wrong number of args calling Redis command from script",
         (

@@ -321,14 +321,20 @@ def test_shard_0_takes_over_slots_after_it_was_idle(sim):
         assert sim.try_handover() is None
 
 
-def test_a_handover_waits_for_the_keys_that_the_scan_has_yet_to_find(sim):
-    sim("SET {g}1 v")
-    with patch.object(copy.SlotCopy, "_refill"):
-        sim.begin("g")
-        sim.run_until(lambda: sim.machine(2).db.slot_record.importing)
-        assert sim.try_handover() == not_caught_up()
-    finish_move(sim)
-    assert sim("GET {g}1") == b"v"
+def test_a_handover_waits_for_the_pages_that_a_scan_has_yet_to_find():
+    def refill_unless_pages_are_due(self):
+        if not self._unscanned:
+            refill(self)
+
+    refill = copy.SlotCopy._refill
+    with MigrationSim(page_items_max=8, migration_probed_pages_max=1) as sim:
+        sim.stage("g")
+        with patch.object(copy.SlotCopy, "_refill", refill_unless_pages_are_due):
+            add_members(sim, "{g}s")
+            sim.run_until(lambda: sim.machine(1).migration.copy._unscanned)
+            assert sim.try_handover() == not_caught_up()
+        finish_move(sim)
+        assert len(sim("SMEMBERS {g}s")) == 40
 
 
 def test_the_handover_includes_a_part_that_the_target_has_not_written(sim):
