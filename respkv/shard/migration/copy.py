@@ -62,7 +62,6 @@ class SlotCopy:
         copied_keys, copied_bytes: what has been read, including pages and keys that were read again.
         staged_keys: about how many of the clients' keys the target has acknowledged in full. It never decreases.
         is_ready: the copy has caught up with the writes since the last flush, or they have outpaced it.
-        is_void: the attempt cannot be completed.
     """
 
     def __init__(
@@ -78,7 +77,7 @@ class SlotCopy:
         self.attempt = attempt
         self.slots = slots
         self.parts = self.copied_keys = self.copied_bytes = self.staged_keys = 0
-        self.is_ready = self.is_void = False
+        self.is_ready = False
         self._engine = engine
         self._tunables = engine.tunables
         self._part_rows = engine.tunables.migration_part_rows
@@ -103,7 +102,6 @@ class SlotCopy:
         self._acknowledged_bytes = 0  # `copied_bytes` before that part
 
     def close(self) -> None:
-        self.is_void = True
         if self._stream is not None:
             self._stream.close()
         self._close_bulk()
@@ -231,7 +229,7 @@ class SlotCopy:
         The attempt's state does not change, because the handover may still be aborted. The execution is not suspended
         for a cold read: all clients would wait for it, and merges and further parts would change what is missing.
         """
-        if self.is_void or self.is_scanning or len(self._queue) + len(self._dirty) > FINAL_ROWS:
+        if self.is_scanning or len(self._queue) + len(self._dirty) > FINAL_ROWS:
             return None
         if sum(len(row[3]) for row in self._unacknowledged) > FINAL_BYTES:
             return None

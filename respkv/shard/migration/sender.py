@@ -98,7 +98,7 @@ class Sender:
         return f"the copy has started again {self._restarts} times, because {self._restart_reason}"
 
     def _is_current(self, copy: SlotCopy) -> bool:
-        return self._machine.migration.copy is copy and not copy.is_void and not self._machine.engine.closed
+        return self._machine.migration.copy is copy and not self._machine.engine.closed
 
     def close(self) -> None:
         """Ends the current attempt. The next `tick` would start another."""

@@ -75,7 +75,7 @@ class MigrationSim(Sim):
     def is_staged(self):
         """Whether the copy has caught up."""
         copy = self.machine(self.migration.source).migration.copy
-        return copy is not None and copy.is_ready and not copy.is_void
+        return copy is not None and copy.is_ready
 
     def wait_until_staged(self):
         self.run_until(lambda: self.is_staged and not self.problem, "the copy has caught up")
