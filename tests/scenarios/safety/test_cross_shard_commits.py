@@ -79,6 +79,14 @@ def test_a_commit_waits_for_a_slow_prepare():
         assert [sim.call("a", f"MSET {X0} 1 {X1} 1"), sim.call("b", f"GET {X1}")] == [b"OK", b"1"]
 
 
+def test_the_keepalives_of_a_slow_participant_keep_its_round_from_being_aborted():
+    with three_shards() as sim:
+        slow_commits(sim, "b", 1.5)
+        assert sim.call("a", f"MSET {X0} 1 {X1} 1") == b"OK"
+        assert len(sim.events("prepare_proposed", shard=1)) == 2  # with that of `three_shards`
+        sim.repair_disk("b")
+
+
 @finds("commit_announced_early", "abort_after_decision", "outcome_read_from_state")
 def test_participants_learn_no_outcome_while_the_decision_is_in_flight():
     """Node `b` loses its link to the coordinator meanwhile, and asks for the outcome."""

@@ -92,3 +92,14 @@ def test_a_monitor_sees_a_call_of_a_script_as_it_was_written(sim, wire):
     monitor("MONITOR")
     wire(["EVAL", "return redis.call('sEt', 'k', 'v')", 0])
     assert any(line.endswith(b'lua] "sEt" "k" "v"') for line in monitor.replies(2))
+
+
+def test_a_pause_of_writes_lets_only_the_scripts_run_that_declare_no_writes(sim, wire):
+    reading, undeclared = "#!lua flags=no-writes\nreturn 1", "return 2"
+    shas = [wire(["SCRIPT", "LOAD", script]) for script in (reading, undeclared)]
+    wire("CLIENT PAUSE 1000 WRITE")
+    calls = [("EVAL", reading), ("EVALSHA", shas[0]), ("EVAL", undeclared), ("EVALSHA", shas[1])]
+    clients = [sim.send("a", [*call, 0]) for call in calls]
+    sim.run(0.05)
+    assert [client.has_reply for client in clients] == [True, True, False, False]
+    assert [client.reply() for client in clients] == [1, 1, 2, 2]

@@ -130,6 +130,23 @@ def test_an_overdue_batch_is_queried_and_never_retried(events, state):
     assert (client.replies, node.inflight.queue) == ([errors.timeout(), NOT_RETRIED], [])
 
 
+def test_only_a_tracked_batch_is_kept_when_its_leader_gives_up():
+    for tracks in (True, False):
+        node = Node()
+        node.forward(tracks=tracks)
+        assert node.inflight.leader_gave_up(node.inflight.forwards[1]) == tracks
+
+
+def test_a_deposed_leader_forwards_nothing_until_its_own_proposals_have_an_outcome():
+    node = Node()
+    node.queue()
+    node.inflight.proposed(11, Proposal(TERM, 0, node.inflight.take(100), None, None))
+    node.queue()
+    assert not node.inflight.has_capacity(TERM + 1, 0, 0)
+    node.happen("term")
+    assert node.inflight.has_capacity(TERM + 1, 0, 0)
+
+
 def test_an_overdue_proposal_is_never_retried():
     node = Node()
     tracking, other = node.queue(tracks=True), node.queue()

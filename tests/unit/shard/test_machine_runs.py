@@ -13,7 +13,8 @@ from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import EXPIRED, GENERIC, MISS, STRING, Event, Observer
 from respkv.keyspace.usage import Frequency
-from respkv.reply import OK
+from respkv.reply import OK, RespError
+from respkv.shard.protocol.cross_shard import VALIDATE_OP
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption
 from respkv.shard.state.scripts import UNSTORED_BYTES_MAX
@@ -163,3 +164,19 @@ def test_read_only_scripts_can_fill_their_cache_again_after_a_leader_change(lead
         script = (b"return %d" % number).ljust(UNSTORED_BYTES_MAX)
         assert leader.commit(leader.run(Ops([[b"EVAL_RO", script, b"0"]]))) == [number]
         leader.machine.reset_leader_state()
+
+
+@pytest.mark.parametrize(("write", "is_valid"), [("SET other 2", 1), ("SET k 2", 0), ("FLUSHALL", 0)])
+def test_a_validation_sees_the_earlier_writes_of_its_own_entry(leader: Leader, write: str, is_valid: int) -> None:
+    leader("SET k 1")
+    validation = [VALIDATE_OP, b"%d" % leader.machine.applied, b"%d" % leader.now_ms, b"k"]
+    assert leader.apply(ops(write), Ops([validation]))[-1] == is_valid
+
+
+def test_the_limit_on_the_size_of_all_libraries_is_inclusive(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    code, libraries = b"#!lua name=a\nredis.register_function('f', function() end)", leader.machine.scripts.libraries
+    monkeypatch.setattr("respkv.shard.state.libraries.BYTES_MAX", len(code))
+    leader.machine.db.begin()
+    with pytest.raises(RespError, match="all libraries together"):
+        libraries.load(code + b" ", replace=False)
+    assert libraries.load(code, replace=False) == b"a"
