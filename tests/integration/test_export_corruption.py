@@ -51,7 +51,7 @@ def test_an_export_waits_for_the_repair_of_the_last_writes(client, tmp_path):
 
 def test_an_export_fails_if_the_node_does_not_repair_them(client, tmp_path, monkeypatch):
     monkeypatch.setattr(RemoteSnapshot, "verify_on_node", lambda _snapshot: None)
-    monkeypatch.setattr(RemoteSnapshot, "position", lambda _snapshot: None)
+    monkeypatch.setattr(RemoteSnapshot, "describe", lambda _snapshot: None)
     corrupt(tmp_path)
     with pytest.raises(ClientError, match="shard 0 has corrupt data"):
         export(client)
