@@ -14,7 +14,7 @@ import coverage
 
 from tests.mutants.sampling import SOURCES, Mutant
 
-FUNCTION_CPU_S = 1.5  # a test function's further cases are left out once it has used this much
+FUNCTION_SHARE = 0.15  # of a file's limit; a test function's further cases are left out once it has used that
 
 
 def read_rows(path: Path) -> list:
@@ -45,8 +45,7 @@ def measure(directory: Path, tests: list[str], passes: Callable[[str], bool], fi
     tracer.start()
     for test in tests:
         function, file = _groups(test)
-        is_repetitive = used[function] >= FUNCTION_CPU_S and "/seeds.py" not in file
-        if test not in known and not is_repetitive and used[file] < file_cpu_s:
+        if test not in known and used[function] < FUNCTION_SHARE * file_cpu_s and used[file] < file_cpu_s:
             tracer.switch_context(test)
             started = time.process_time()
             has_passed = passes(test)

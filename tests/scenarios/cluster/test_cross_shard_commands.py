@@ -51,6 +51,13 @@ def test_swapdb_swaps_all_shards_or_none(node: Node) -> None:
     assert node.client.eval(sizes, 0) == [0, "OK", 10_002]
 
 
+def test_a_swapdb_above_the_limit_does_not_fail_the_rest_of_its_transaction(node: Node) -> None:
+    node.client.mset({node.a: 1, node.c: 1, f"{{{node.c}}}2": 1})
+    with patch("respkv.commands.keys.transfer.SWAPPED_MAX", 1):
+        refusal, count = node.send("MULTI", "SWAPDB 0 1", f"INCR {node.a}", "EXEC").outcomes()[-1]
+    assert ("limited to 1 keys" in str(refusal), count, node.client.dbsize()) == (True, 2, 3)
+
+
 def test_a_cross_shard_command_is_ordered_with_the_rest_of_its_pipeline(node: Node) -> None:
     pipeline = node.client.pipeline(transaction=False)
     for number in range(20):
