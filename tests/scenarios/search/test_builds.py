@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from copy import copy
 from itertools import count, repeat
+from unittest.mock import patch
 
 import pytest
 
 from respkv.search import libraries
 from respkv.search.index.core import Index
+from respkv.shard.state.indexes import Indexes
 from tests.scenarios.search.support import CREATE, RED, SMALL_STEPS, add_red, found, indexes_of, red, stall_indexing
 from tests.sim.cluster import Sim
 from tests.sim.storage import SMALL_FILES, trim_logs
@@ -133,3 +135,13 @@ def test_only_queries_wait_while_a_thread_imports_the_libraries(sim: Sim, monkey
     assert (sim.call("b", "INCR other"), waiting.has_reply, indexes_of(sim, "a").started) == (1, False, [])
     sim.act("a", lambda: imported.set_result(None))
     assert found(waiting.reply()) == keys
+
+
+def test_an_index_without_an_initial_scan_has_the_keys_that_were_written_before_its_indexer_started() -> None:
+    with Sim(nodes=1) as sim:
+        sim.call("a", "HSET doc:old n 1")
+        with patch.object(Indexes, "has_work", False):  # postpones the start until the query
+            sim.call("a", "FT.CREATE i PREFIX 1 doc: SKIPINITIALSCAN SCHEMA n NUMERIC")
+            sim.call("a", "HSET doc:new n 1")
+            assert not sim.replica("a").machine.indexes.started
+        assert sim.call("a", "FT.SEARCH i * NOCONTENT") == [1, b"doc:new"]
