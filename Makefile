@@ -10,11 +10,13 @@
 #   make test-all   `make test-ci`, then further variants, the long campaigns, third-party tools and `make lowest`;
 #                   as root, installs the tools with apt
 #   make release-check
-#                   `make test-all` with a sample of the variants, `make libraries` and `make test-seeds`; takes
-#                   hours, and resumes where it stopped (see docs/internals/releases.md)
+#                   a sample of `make test-all` and `make libraries`, and `make test-seeds`; takes up to 90 minutes,
+#                   and resumes where it stopped (see docs/internals/releases.md)
+#   make test-nightly
+#                   run the seventh of the campaigns and libraries whose turn it is today, and today's seeds
 #   make test-campaigns
 #                   run the campaigns, or those of one area: make test-campaigns AREA=tests/scenarios/faults
-#   make test-seeds simulate an hour's worth of seeds, which are derived from the source
+#   make test-seeds simulate seeds that are derived from the source
 #   make test-mutations
 #                   check that the tests find every planted bug
 #   make retest     after a fix: lint, the tests that failed in the last run of each target, then the quick tests
@@ -46,7 +48,9 @@ PARALLEL = -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations=5
 # It leaves out the seeds, which a fix changes.
 SELECT := --cache-clear
 RECORD :=
-PYTEST = pytest -o cache_dir=.pytest_cache/$@ $(SELECT) $(if $(RECORD),--record=$(RECORD) --record-target=$@)
+NIGHT :=
+SAMPLE = $(if $(RECORD),--record=$(RECORD) --record-target=$@)$(if $(NIGHT),--night=$(NIGHT))
+PYTEST = pytest -o cache_dir=.pytest_cache/$@ $(SELECT) $(SAMPLE)
 FAILED_TARGETS = $(filter-out test-seeds,$(shell grep -ls true .pytest_cache/*/v/cache/lastfailed | cut -d/ -f2))
 
 # tests/conftest.py marks every test outside CORE as slow.
@@ -64,9 +68,9 @@ SMOKE := $(addprefix tests/,integration/test_leader_kill.py scenarios/test_sim.p
 CI_TARGETS := test test-rest test-rocksdb
 ALL_TARGETS := $(CI_TARGETS) lowest test-campaigns test-rocksdb-long test-redis-8 test-image-python
 
-# `make release-check` keeps one record per product digest in RECORDS. An earlier DIGEST continues that record.
+# `make release-check` keeps one record per product digest in RECORDS.
 RECORDS ?= build/release-check
-DIGEST = $(shell $(BIN)/python -m tests.support.release_check)
+RELEASE_CHECK := $(BIN)/python -m tests.support.release_check
 RELEASE_TARGETS := $(ALL_TARGETS) libraries test-seeds
 
 # The tests start thousands of Python processes, which should not each compile what they import.
@@ -99,7 +103,7 @@ ENGINE ?= seeds
 
 .PHONY: run test test-ci test-all test-quick test-rest test-campaigns test-rocksdb test-redis-8 tools lint libraries
 .PHONY: retest test-smoke test-mutations test-rocksdb-long ci-tools test-image-python $(SUITES)
-.PHONY: release-check release-targets test-seeds lowest lock sim bench crash fuzz clean
+.PHONY: release-check release-targets test-nightly night-targets test-seeds lowest lock sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
@@ -117,11 +121,18 @@ test-all: tools .venv-lowest/.stamp .venv-image/.stamp
 	@.ci/suites $(ALL_TARGETS)
 
 release-check: tools .venv/.stamp-dev .venv-lowest/.stamp .venv-image/.stamp
-	@$(MAKE) --no-print-directory release-targets RECORD=$(abspath $(RECORDS))/$(DIGEST).jsonl
+	@$(MAKE) --no-print-directory release-targets RECORD=$(abspath $(RECORDS))/$$($(RELEASE_CHECK)).jsonl
 
 release-targets:
 	@echo "recording in $(RECORD)"
-	@.ci/suites $(RELEASE_TARGETS); status=$$?; $(BIN)/python -m tests.support.release_check $(RECORD) && exit $$status
+	@.ci/suites $(RELEASE_TARGETS); status=$$?; $(RELEASE_CHECK) $(RECORD) && exit $$status
+
+test-nightly: tools
+	@$(MAKE) --no-print-directory night-targets NIGHT=$(or $(NIGHT),$$(($$(date +%s) / 86400)))
+
+night-targets:
+	@echo "to repeat this run: make test-nightly NIGHT=$(NIGHT)"
+	@SIM_SEEDS=400 SIM_SEEDS_BASE=$(NIGHT) .ci/suites test-campaigns libraries test-seeds
 
 retest: lint
 	@$(if $(FAILED_TARGETS),$(MAKE) --no-print-directory -k SELECT=--last-failed $(FAILED_TARGETS))
@@ -189,7 +200,7 @@ libraries: .venv/.stamp-dev
 	@.ci/toolchain rust
 	@.ci/libraries $(PYTHON)
 	@.ci/haproxy
-	$(BIN)/$(PYTEST) -q -s tests/libraries
+	$(BIN)/$(PYTEST) $(if $(SAMPLE),$(PARALLEL),-q -s) tests/libraries
 
 lowest: .venv-lowest/.stamp
 	.venv-lowest/bin/$(PYTEST) -q -n $(WORKERS) -m 'not campaign' $(LOWEST:%=tests/%.py)

@@ -23,7 +23,7 @@ from tests.support.file_times import FileTimes
 from tests.support.fork_server import FORK_SERVERS
 from tests.support.release_check import ReleaseCheck
 from tests.support.scheduling import MixedScheduling
-from tests.support.variants import mark_variants
+from tests.support.variants import left_out_of_turn, mark_variants
 
 settings.register_profile("default", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("thorough", deadline=None, max_examples=2000, suppress_health_check=[HealthCheck.too_slow])
@@ -42,6 +42,7 @@ def _suite_of(item: pytest.Item) -> str:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--deselect-quick", action="append", default=[], metavar="PATH", help="keep only its slow tests")
+    parser.addoption("--night", type=int, help="run the sample of the campaigns for the night with this number")
     parser.addoption("--record", type=Path, help="run as part of `make release-check`, with this record")
     parser.addoption("--record-target", help="the make target under which the results are recorded")
 
@@ -60,9 +61,11 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> MixedSc
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     prefixes = tuple(path + separator for path in config.getoption("deselect_quick") for separator in ("/", "::"))
-    quick = {item for item in items if item.nodeid.startswith(prefixes) and not item.get_closest_marker("slow")}
-    config.hook.pytest_deselected(items=list(quick))
-    items[:] = [item for item in items if item not in quick]
+    omitted = {item for item in items if item.nodeid.startswith(prefixes) and not item.get_closest_marker("slow")}
+    if (night := config.getoption("night")) is not None:
+        omitted |= left_out_of_turn(items, night, is_nightly=True)
+    config.hook.pytest_deselected(items=list(omitted))
+    items[:] = [item for item in items if item not in omitted]
 
 
 def pytest_sessionstart() -> None:
@@ -96,7 +99,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Marks all tests outside `QUICK_SUITES` as slow, and the cases that `ci_cases` leaves out as campaigns.
+    """Marks all tests outside `QUICK_SUITES` as slow, and the libraries and further variants as campaigns.
 
     Later hooks see only the cases that `--last-failed` has selected, and would keep other ones for CI.
     """
@@ -105,6 +108,8 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
     for item in items:
         if _suite_of(item) not in QUICK_SUITES:
             item.add_marker(pytest.mark.slow)
+        if _suite_of(item) == "libraries":
+            item.add_marker(pytest.mark.campaign)
     mark_variants(items)
     return report
 

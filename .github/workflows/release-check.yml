@@ -1,8 +1,6 @@
 name: Release check # see docs/internals/releases.md
 
 on:
-  schedule:
-    - cron: "17 3 * * 1"
   workflow_dispatch:
   workflow_call: # from release.yml
 
@@ -12,7 +10,7 @@ permissions:
 jobs:
   release-check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360 # GitHub's limit
+    timeout-minutes: 200
     steps:
       - uses: actions/checkout@v5
         with:
@@ -32,7 +30,7 @@ jobs:
           restore-keys: release-check-${{ github.run_id }}-
       - name: Run the check as root, which the installations and some tests need
         run: sudo --preserve-env env "PATH=$PATH" make release-check PYTHON=python3 # the one from setup-python
-        timeout-minutes: 340 # leaves time to save the record
+        timeout-minutes: 180 # leaves time to save the record
       - name: Save the record, so that a rerun resumes
         if: ${{ !success() }}
         uses: actions/cache/save@v4

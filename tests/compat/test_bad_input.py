@@ -224,7 +224,7 @@ def test_almost_10000_idle_clients_use_little_memory_and_delay_no_other_client(s
         wait_until(lambda: client.info("clients")["connected_clients"] < 10, "all clients are disconnected")
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("command", "count", "value_bytes"),
     [(b"GET key\r\n", 100_000, 1000), (b"GET key\r\n", 500, 4 << 20), (b"INCR count\r\n", 100_000, 0)],

@@ -122,7 +122,7 @@ def test_redis_cli_as_a_replica_is_refused(cluster: TestCluster) -> None:
     assert (done.returncode, b"SYNC is not supported" in done.stderr) == (1, True), done.stderr
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 def test_an_embedded_server_with_a_password_dumps_through_its_unix_socket(tmp_path: Path, engine: str) -> None:
     if engine == "rocksdb":

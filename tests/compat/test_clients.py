@@ -20,7 +20,7 @@ from tests.support.cluster import NodeProcess, TestCluster, wait_until
 # --- one client ---
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 def test_string_commands_work_on_every_node_in_both_protocols(client: redis.Redis) -> None:
     assert client.set("key", "value") is True
     assert client.get("key") == b"value"
@@ -82,7 +82,7 @@ def test_multi_key_commands_span_shards(client: redis.Redis) -> None:
     assert client.randomkey() is None
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 def test_scan_returns_every_stable_key_during_concurrent_writes(client: redis.Redis) -> None:
     keys = {f"stay:{number}".encode() for number in range(1000)}
     client.mset(dict.fromkeys(keys, b""))
@@ -117,7 +117,7 @@ def test_a_scan_can_continue_on_another_node(cluster: TestCluster) -> None:
         client.close()
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 def test_pipelines_reply_in_order_and_read_their_own_writes(client: redis.Redis) -> None:
     pipeline = client.pipeline(transaction=False)
     expected: list[object] = []
@@ -240,7 +240,7 @@ def test_expiry_is_consistent_across_nodes(cluster: TestCluster) -> None:
 # --- asyncio ---
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_asyncio_clients_work_concurrently(node: NodeProcess) -> None:
     async def one(client: redis.asyncio.Redis, name: int) -> None:
         for number in range(20):
@@ -316,7 +316,7 @@ def test_a_cluster_client_sees_every_node_as_a_master(cluster_client: RedisClust
     assert cluster_client.cluster_info()["cluster_state"] == "ok"
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_a_cluster_client_reads_and_writes_all_keys(cluster_client: RedisCluster, cluster: TestCluster) -> None:
     for number in range(300):
         assert cluster_client.set(f"key:{number}", number)
@@ -332,7 +332,7 @@ def test_a_cluster_client_reads_and_writes_all_keys(cluster_client: RedisCluster
         assert client.dbsize() == 303
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_a_cluster_client_aggregates_results_across_nodes(cluster_client: RedisCluster) -> None:
     keys = {f"key:{number}".encode() for number in range(300)}
     for key in keys:

@@ -151,7 +151,7 @@ def map_replies(ports: Pair, kind: str, protocol: int, authority: Path | None) -
     return form([row[2], followers, list(shard), nodes, address, int(port)], ports)  # type: ignore[no-any-return]
 
 
-@pytest.mark.ci_cases(4)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("kind", ["ip", "hostname", "unknown-endpoint"])

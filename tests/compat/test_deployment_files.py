@@ -277,6 +277,7 @@ def unit_test(name: str, severities: dict[str, str]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", SITUATIONS)
+@pytest.mark.sample(release=len(SITUATIONS))
 def test_exactly_the_expected_alerts_fire(name: str, rules: list[dict[str, Any]], tmp_path: Path) -> None:
     severities = {rule["alert"].removeprefix("Respkv"): rule["labels"]["severity"] for rule in rules}
     interval = "1h" if SITUATIONS[name][0] > 1440 else "1m"
@@ -376,6 +377,7 @@ PANELS: dict[str, tuple[str, dict[str, str], dict[str, float]]] = {
 
 
 @pytest.mark.parametrize("name", PANELS)
+@pytest.mark.sample(release=len(PANELS))
 def test_a_panel_shows_the_true_value(name: str, tmp_path: Path) -> None:
     title, series, values = PANELS[name]
     [panel] = [

@@ -72,7 +72,7 @@ def test_replies_match_redis(redis: Target, ours: LocalTarget, script: list[Comm
         ours.check_others()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(pairs=st.lists(st.tuples(floats, floats), min_size=1, max_size=20))
 def test_float_arithmetic_matches_long_double(redis: Target, ours: Target, pairs: list[tuple[bytes, bytes]]) -> None:
@@ -94,7 +94,7 @@ def compare(redis: Target, directory: Path, seed: int, steps: int) -> None:
         ours.close()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("worker", range(2))
 def test_replicas_end_in_the_same_state_as_redis(redis: Target, tmp_path: Path, worker: int) -> None:
     """Runs random histories on keys of every type for `SECONDS` of CPU time, starting at `SEED`."""
@@ -155,7 +155,7 @@ def has_one_order(args: Command) -> bool:
     return args[1] in (b"l", b"t") and not {b"ALPHA", b"LIMIT"} <= options
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(
     items=st.lists(elements, min_size=1, max_size=12),
@@ -178,7 +178,7 @@ text_bytes = st.lists(
 ).map(b"".join)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(names=st.lists(text_bytes, min_size=1, max_size=12), patterns=st.lists(pattern_bytes, min_size=1, max_size=12))
 def test_glob_patterns_match_as_in_redis(
@@ -209,7 +209,7 @@ def node(shared_single: NodeProcess, protocol: int) -> Iterator[StringsTarget]:
     target.close()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @settings(max_examples=80, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(node_commands, max_size=40))
 def test_a_node_with_three_shards_matches_redis(
@@ -226,7 +226,7 @@ def one_shard(tmp_path_factory: pytest.TempPathFactory, protocol: int) -> Iterat
         target.close()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @settings(max_examples=25, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(node_commands, max_size=40))
 @example(script=[[b"MSETNX", b"a", b"1", b"b", b"2"], [b"RENAME", b"a", b"c"], [b"BITOP", b"OR", b"a", b"b", b"c"]])
@@ -255,7 +255,7 @@ def test_every_node_of_a_cluster_matches_redis(
     assert_same(strings_redis, members[which], script)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(stored=st.lists(st.one_of(values, compressible, st.integers(1, 60).map(lambda n: b"x" * n)), max_size=20))
 @example(stored=[b"9999", b"10000", b"0", b"-1", b"007"])
@@ -267,7 +267,7 @@ def test_object_encodings_match_redis(redis: SocketTarget, ours: Target, stored:
     assert ours.run(script) == redis.run(script)
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("seed", range(3))
 def test_collection_encodings_match_redis_after_any_changes(redis: SocketTarget, ours: Target, seed: int) -> None:
     """This includes removing the elements that made a collection large."""

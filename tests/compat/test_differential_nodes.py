@@ -212,7 +212,7 @@ class Comparison:
             assert side.replies(words(command)) == [("+", b"OK")]
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", seeds(quick=1, total=60))
 def test_clients_on_several_nodes_match_clients_of_one_redis(redis_port: int, seed: int) -> None:
     with (

@@ -62,7 +62,7 @@ commands = st.one_of(
 )
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands, max_size=40))
 def test_replies_match_redis(redis: Target, ours: Target, script: list[Command]) -> None:

@@ -322,7 +322,7 @@ def test_an_import_reports_that_it_lost_its_source(server: respkv.Server, ours: 
     assert process.returncode == 1
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_ctrl_c_loses_no_write(
     server: respkv.Server, ours: redis.Redis, theirs: redis.Redis, redis_port: int, seed: int
@@ -362,7 +362,7 @@ def test_no_space_for_temporary_files_ends_with_an_error(
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_an_interrupted_export_leaves_no_files(tmp_path: Path, number: signal.Signals) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -73,7 +73,7 @@ def names_until_exec(monitor: Connection) -> list[str]:
     return [name for name in names if name != "select"]
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("rule", ["+@all", "-rename", "-multi", "-swapdb"])
 def test_writes_that_the_target_rejects_are_repaired(sources: Sources, target: Connection, rule: str) -> None:
     """One command fails inside EXEC. The rules also abort the transaction, forbid transactions, and fail SWAPDB."""

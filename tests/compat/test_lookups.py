@@ -69,7 +69,7 @@ class Lookups:
         return [after - earlier for after, earlier in zip(self._totals, before, strict=True)]
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("run", [alone, in_a_transaction, in_a_transaction_that_writes])
 def test_hits_and_misses_match_redis(
     redis_port: int, single: NodeProcess, cluster: TestCluster, run: Callable[[redis.Redis, str], None]

@@ -128,8 +128,7 @@ def one_reply(wire: Wire) -> bytes:
 
 
 @needs_redis
-@pytest.mark.ci_cases(2 * len(CONVERSATIONS.strip().splitlines()))
-@pytest.mark.release_cases(60)
+@pytest.mark.sample(2 * len(CONVERSATIONS.strip().splitlines()), release=60)
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("pipelined", [False, True], ids=["one by one", "pipelined"])
 @pytest.mark.parametrize("conversation", CONVERSATIONS.strip().splitlines())

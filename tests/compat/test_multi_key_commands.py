@@ -209,14 +209,14 @@ def check(ports: list[int], redis_port: int | None, protocol: int, kind: str, ca
         assert_same_results(cases, three_shards, redis, ignore=("events", "encodings", "hits and misses"))
 
 
-@pytest.mark.ci_cases(4)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("protocol", [2, 3], ids=["RESP2", "RESP3"])
 @pytest.mark.parametrize("kind", CALLS)
 def test_results_do_not_depend_on_shards(redis_port: int, ports: list[int], kind: str, protocol: int) -> None:
     check(ports, redis_port, protocol, kind, CALLS[kind])
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("protocol", [2, 3], ids=["RESP2", "RESP3"])
 @pytest.mark.parametrize("kind", REDIS_8_CALLS)
 def test_redis_8_commands(redis_port: int, ports: list[int], kind: str, protocol: int) -> None:

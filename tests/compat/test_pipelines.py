@@ -185,13 +185,13 @@ def check(redis_port: int, node: NodeProcess, seed: int) -> None:
     ours.close()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(SEED, SEED + 3))
 def test_pipelined_replies_match_unpipelined_ones(redis_port: int, one_shard: TestCluster, seed: int) -> None:
     check(redis_port, one_shard.nodes[seed % 2], seed)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(SEED, SEED + 3))
 def test_cross_shard_pipelined_replies_match_unpipelined_ones(redis_port: int, cluster: TestCluster, seed: int) -> None:
     check(redis_port, cluster.nodes[seed % 3], seed)

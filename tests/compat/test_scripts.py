@@ -38,7 +38,7 @@ def words(line: str) -> list[bytes]:
     return [word.encode() for word in (line[2:].split(" | ") if line.startswith("$ ") else ["EVAL", line, "0"])]
 
 
-@pytest.mark.ci_cases(2 * len(GROUPS))
+@pytest.mark.sample(2 * len(GROUPS))
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("group", GROUPS)
 def test_replies_match_redis(ports: tuple[int, int], group: str, protocol: int) -> None:

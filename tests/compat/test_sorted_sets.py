@@ -79,7 +79,7 @@ commands = st.one_of(
 )  # fmt: skip
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands, max_size=40))
 @example(script=[[b"ZADD", b"k", b"inf", b"a"], [b"ZADD", b"k", b"NX", b"INCR", b"-inf", b"a"]])

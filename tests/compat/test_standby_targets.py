@@ -77,7 +77,7 @@ def test_a_restricted_user_follows_over_tls_through_a_read_only_period(single, a
         assert json.loads(client.get("respkv:standby"))["state"] == "stopped"
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("commands", "remedy"),
     [

@@ -22,7 +22,7 @@ def target(sources, program):
         yield target
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 def test_the_target_equals_the_source_after_every_update(tmp_path, program, target):
     for seed, kind in enumerate([*KINDS, *LATER_KINDS[program], "stream"]):

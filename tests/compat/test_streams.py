@@ -97,7 +97,7 @@ CLAIM = [b"XCLAIM", b"s", b"g", b"a", b"0", b"1", b"FORCE"]
 READ = [b"XREADGROUP", b"GROUP", b"g", b"a", b"COUNT", b"3", b"STREAMS", b"s", b">"]
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands, max_size=40))
 @example(script=[*ADDED, GROUP, READ, [b"XDEL", b"s", b"2"], [b"XAUTOCLAIM", b"s", b"g", b"b", b"0", b"0"]])

@@ -376,7 +376,7 @@ def use_offline_tools(site: Site, other_engine: str) -> None:
         site.run(*words, directory, state=directory)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("engine", "other_engine"), [ENGINES, ENGINES[::-1]], ids=ENGINES)
 def test_every_job_and_tool_works_under_the_units(sandbox: Sandbox, engine: str, other_engine: str) -> None:
     """Each step builds on the previous ones, because starting processes takes most of the time."""

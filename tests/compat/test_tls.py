@@ -218,7 +218,7 @@ def test_a_single_node_grows_over_tls_to_a_node_with_a_host_name(tmp_path: Path,
         wait_until(lambda: joined.call("GET", "key") == b"value", "the new node reaches the leader")
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("in_cluster_view", [True, False])
 def test_a_port_can_be_tls_only(tmp_path: Path, authority: Authority, in_cluster_view: bool) -> None:
     certificate, key = authority.issue("only")

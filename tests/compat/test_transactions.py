@@ -36,7 +36,7 @@ def test_a_queueing_error_aborts_the_transaction(client: redis.Redis) -> None:
     assert client.dbsize() == 0
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 def test_keys_of_one_shard_with_different_slots_may_be_mixed(client: redis.Redis, cluster: TestCluster) -> None:
     keys = [key for key in (f"k{number}" for number in range(40)) if cluster.shard_of(key) == 1]
     pipeline = client.pipeline()
@@ -98,7 +98,7 @@ def test_threads_on_every_node_lose_no_update(cluster: TestCluster) -> None:
         assert client.get("n") == b"120"
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 def test_a_transaction_handles_large_values(client: redis.Redis) -> None:
     assert client.pipeline().set("{t}long", LONG).get("{t}long").strlen("{t}long").execute() == [
         True, LONG, len(LONG),
@@ -128,7 +128,7 @@ def test_a_pipeline_can_hold_many_transactions(node: NodeProcess) -> None:
         assert found[4::5] == [b"%d" % (number + 1) for number in range(300)]
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 def test_commands_after_a_multi_step_transaction_wait_for_it(node: NodeProcess) -> None:
     with node.client() as client:
         pipeline = client.pipeline(transaction=False)

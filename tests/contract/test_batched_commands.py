@@ -53,7 +53,7 @@ def counted(wire: Wire) -> dict[str, str]:
     return {name or other: calls + errors + count for name, calls, errors, other, count in found}
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(("shards", "database"), [("1", 0), ("3", 0), ("1", 3)])
 @pytest.mark.parametrize("pipelined", [True, False])

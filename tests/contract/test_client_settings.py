@@ -118,7 +118,7 @@ def observe(pipelines, slower_than_us, nodes, shards, cluster_view):
         return replies, denials, stats, lookups, [(client.mget(KEYS), sorted(client.keys())) for client in clients]
 
 
-@pytest.mark.ci_cases(4)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("nodes", "shards", "cluster_view"), [(1, 1, False), (1, 3, False), (3, 3, False), (1, 1, True), (3, 3, True)]
 )

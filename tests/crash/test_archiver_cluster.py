@@ -219,7 +219,7 @@ def test_a_recovery_begins_a_timeline_and_both_are_restorable(tmp_path: Path, di
     assert restored(directory, first) == before
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("count", [1, 30], ids=["shorter", "longer"])
 def test_restored_directories_begin_a_timeline(tmp_path: Path, directory: FaultyDirectory, count: int) -> None:
     with stable_cluster(tmp_path / "data", 1, 2) as cluster:

@@ -66,7 +66,7 @@ def wait_expired(directory: FaultyDirectory, timeline: int) -> None:
     wait_until(lambda: any(each.timeline == timeline and each.from_us > time_us for each in periods(directory)))
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_it_is_refused_while_the_cluster_is_archived(nodes, directory: FaultyDirectory) -> None:
     production, copy = nodes
     with archiving(directory, production) as first:
@@ -78,7 +78,7 @@ def test_it_is_refused_while_the_cluster_is_archived(nodes, directory: FaultyDir
     assert continued(directory) == {1: []}
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_it_deletes_nothing_and_does_not_lock_the_cluster_out(nodes, directory: FaultyDirectory) -> None:
     production, copy = nodes
     with archiving(directory, production) as archiver:

@@ -252,7 +252,7 @@ def test_a_shorter_retention_makes_room_in_a_full_destination(node: NodeProcess,
         wait_until(lambda: 0 < count_bases() < count, "old base copies are deleted")
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("damage", ["deleted", "corrupt"])
 def test_a_new_base_copy_follows_a_bad_log_object(node: NodeProcess, directory: FaultyDirectory, damage: str) -> None:
     # The archiver reads an object again when it merges it, which a short interval brings about soon.

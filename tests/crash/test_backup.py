@@ -31,7 +31,7 @@ def move_money(port: int, is_over: threading.Event, seed: int) -> None:
             client.close()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("asks_leader", [False, True])
 def test_a_backup_under_load_is_a_point_in_time_snapshot(tmp_path: Path, asks_leader: bool) -> None:
     is_over = threading.Event()

@@ -40,7 +40,7 @@ def wait_until_accepted(node):
     wait_until(lambda: "time_jumped" in node.log(), "the correction is accepted")
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("nodes", [3, 1])
 @pytest.mark.parametrize("error_ms", [-2 * HOUR_MS, 8 * HOUR_MS])
 def test_a_lock_that_is_taken_after_the_correction_lasts(tmp_path, nodes, error_ms):

@@ -68,7 +68,7 @@ def write_of_the_data(injector: Injector) -> None:
     injector.fail_writes("shard-", errno.EIO)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fails", [sync_of_the_journal, write_of_the_journal, write_of_the_data])
 def test_a_disk_failure_stops_the_node_and_loses_nothing(faulty: Faulty, fails: Callable[[Injector], None]) -> None:
     """The failed operation is never retried or acknowledged. After a restart the node reads the real disk state."""
@@ -87,7 +87,7 @@ def test_a_disk_failure_stops_the_node_and_loses_nothing(faulty: Faulty, fails: 
     check(cluster, writers)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("where", ["", "shard-"], ids=["all files", "data files"])
 def test_a_full_disk_halts_the_replicas_until_there_is_space_and_loses_nothing(faulty: Faulty, where: str) -> None:
     cluster = faulty.cluster
@@ -132,7 +132,7 @@ def test_a_disk_failure_at_startup_prevents_the_start_until_the_disk_recovers(fa
     faulty.cluster.assert_replicas_equal()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("at_the_start", [False, True], ids=["met by a read", "met at the start"])
 def test_read_errors_are_treated_as_corruption_and_repaired(faulty: Faulty, at_the_start: bool) -> None:
     cluster = faulty.cluster

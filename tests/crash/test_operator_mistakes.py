@@ -122,7 +122,7 @@ def test_directories_without_a_manifest_are_validated_at_their_first_start(tmp_p
         assert keys(n3) == {"first", "second"}
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_manifest", [True, False])
 def test_a_backup_is_restored_to_all_nodes_but_not_to_some(tmp_path: Path, has_manifest: bool) -> None:
     with cluster_with(tmp_path / "cluster", "first") as cluster:

@@ -14,7 +14,7 @@ from tests.support.cluster import SHORT_TRANSFER_BACKOFF, running_cluster
 FROZEN_S = 1.5  # long enough for another node to become leader
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("read_mode", ["lease", "readindex"])
 def test_a_leader_serves_no_stale_read_after_its_vm_was_paused(tmp_path: Path, read_mode: str) -> None:
     """By its own clocks the lease is still valid. Messages from the new leader must be handled before client reads."""

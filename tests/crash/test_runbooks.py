@@ -358,6 +358,7 @@ def upgrade_from_the_release(directory: Path) -> None:
 @pytest.mark.parametrize(
     "scenario", [tutorial, replace_and_regain_access, grow_and_resize, cancel_replace_and_recover, repair, maintain]
 )
+@pytest.mark.sample(release=6)
 def test_runbooks(scenario: Callable[[Path], None], tmp_path: Path) -> None:
     require("bash", "openssl", "redis-cli")
     run_isolated(scenario, tmp_path)
@@ -369,7 +370,7 @@ def test_undo_a_flushall(tmp_path: Path) -> None:
     run_isolated(undo_a_flushall, tmp_path)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("scenario", [undo_one_write, fail_over, move_back_to_redis])
 def test_runbooks_that_follow_the_archive(scenario: Callable[[Path], None], tmp_path: Path) -> None:
     require("bash", "redis-cli", "redis-server")
@@ -383,12 +384,16 @@ def test_restore_a_lost_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.campaign
+def test_the_upgrade_runbook_from_the_latest_release(tmp_path: Path) -> None:
+    upgrade(upgrade_roll_back_and_raise, "1678ce0", tmp_path)
+
+
+@pytest.mark.campaign
 @pytest.mark.parametrize(
     ("scenario", "release"),
     [
-        (upgrade_roll_back_and_raise, "1678ce0"),
         *(
-            pytest.param(upgrade_roll_back_and_raise, release, marks=pytest.mark.release_cases(1))
+            (upgrade_roll_back_and_raise, release)
             for release in ("f6e1246", "eabad28", "0bceddb", "47b943e", "0268fc1", "c092177")
         ),
         (upgrade_and_roll_back, "bf34db6"),
@@ -396,6 +401,10 @@ def test_restore_a_lost_key(tmp_path: Path) -> None:
     ],
 )
 def test_upgrade_runbooks(scenario: Callable[[Path], None], release: str, tmp_path: Path) -> None:
+    upgrade(scenario, release, tmp_path)
+
+
+def upgrade(scenario: Callable[[Path], None], release: str, tmp_path: Path) -> None:
     require("bash", "openssl")
     Version(release).program(tmp_path / f"src/respkv-{release}")
     run_isolated(scenario, tmp_path)

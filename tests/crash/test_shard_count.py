@@ -39,7 +39,7 @@ def test_new_nodes_agree_on_one_shard_in_any_start_order(order: str, replicas: i
             assert client.get("b") == b"1"
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("replicas", "lost"), [(3, 0), (3, 2), (1, 0)])
 def test_a_wiped_node_learns_the_shard_count_from_its_peers(replicas: int, lost: int, tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=3, replicas=replicas) as cluster:

@@ -38,6 +38,7 @@ OTHER = tuple(name for name in nemesis.FAULTS if name not in PROCESSES and name 
     [(PROCESSES, 3), (NETWORK, 3), (OTHER, 3), (FIVE, 5)],
     ids=["processes", "network", "disks and clocks", "five nodes"],
 )
+@pytest.mark.sample(release=4)
 def test_no_fault_causes_data_loss_or_inconsistency(tmp_path: Path, kinds: tuple[str, ...], nodes: int) -> None:
     with Trial(tmp_path / "cluster", seed=11 + nodes, nodes=nodes) as trial:
         for kind in kinds:

@@ -27,7 +27,7 @@ async def test_earlier_clients_are_closed(respkv_async_client):
 """
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("module", "marker", "options"),
     [

@@ -204,7 +204,7 @@ def only_period(path: Path):
 # -- restore
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_the_newest_point_equals_the_source(source, cli, url, target):
     output = cli("restore", source.path, "--url", url)
     assert " UTC (" in output.partition("keys copied")[0]
@@ -262,7 +262,7 @@ def test_a_file_is_compressed_by_its_name_and_replaced_only_on_request(source, c
     assert everything - keys_in(file) == {"library"}
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_users(source, cli, url, target, file):
     refusal = cli("restore", source.path, "--url", url, "--users", "--at", source.mark_s, status=1)
     assert "has no ACL users" in refusal
@@ -296,7 +296,7 @@ def test_a_standby_is_refused(source, cli, url, target):
     assert target.dbsize() == 1
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_the_copy_of_a_killed_process_is_removed_but_not_that_of_a_running_one(source, cli, file, tmp_path):
     (tmp_path / "tmp/respkv-replay-killed/0").mkdir(parents=True)
     catalog, period = Catalog(archive_at(source.path)), only_period(source.path)
@@ -307,7 +307,7 @@ def test_the_copy_of_a_killed_process_is_removed_but_not_that_of_a_running_one(s
     cli("restore", source.path, "--to", file)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_the_target_is_checked_before_and_after_the_replay(source, cli, url, target, monkeypatch):
     write = restore.Restore.write
     replays = Mock(side_effect=lambda: target.set("meanwhile", 1))
@@ -383,7 +383,7 @@ def suggested(output: str) -> list[list[str]]:
     return [shlex.split(command) for command in output.split("`")[1::2]]
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @one_engine
 @pytest.mark.parametrize("flag", ["--keep-existing", "--replace"])
 @pytest.mark.parametrize("selection", [(), ("--database", 3), ("--match", "[dn]*")])
@@ -455,7 +455,7 @@ def test_a_time_outside_the_periods_is_refused(source, cli, file, at):
     assert list(file.parent.glob("restored*")) == []
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_file", [True, False])
 def test_a_full_temporary_directory_is_named_and_left_empty(source, url, target, file, tmp_path, is_file):
     words = ["restore", source.path, *(("--to", file) if is_file else ("--url", url))]
@@ -493,7 +493,7 @@ def test_an_intact_archive(source, cli):
     assert output.endswith(": 24 keys\n")
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @one_engine
 @pytest.mark.parametrize("damage", ["missing", "truncated", "corrupt", "swapped"])
 def test_a_bad_log_object_is_named_and_limits_the_period(source, copy, cli, file, damage):
@@ -523,7 +523,7 @@ def test_a_bad_log_object_is_named_and_limits_the_period(source, copy, cli, file
     cli("restore", copy, "--at", period.logs[at - 1][1].until_us / 1e6, "--to", file)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_an_older_base_copy_stands_in_for_a_corrupt_one(source, copy, cli, url):
     name = only_period(copy).bases[-1].folder.piece_name(1, 0)
     flip_last_byte(copy / name)

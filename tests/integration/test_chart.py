@@ -212,7 +212,7 @@ class TestRendering:
         values[enabled]["enabled"] = True
         assert re.findall(r"no effect without (\w+)", render_notes(tmp_path, values)) == [disabled]
 
-    @pytest.mark.ci_cases(3)
+    @pytest.mark.sample(3)
     @pytest.mark.parametrize(
         ("limit", "limit_bytes"),
         [
@@ -243,7 +243,7 @@ class TestRendering:
         assert found["RESPKV_USER"] == "a on >pa$$$$word\nb on >$$(DOMAIN)"
         assert "RESPKV_TIMEOUT" not in found
 
-    @pytest.mark.ci_cases(4)
+    @pytest.mark.sample(4)
     @pytest.mark.parametrize(
         ("values", "message"),
         [

@@ -128,7 +128,7 @@ def assert_complete(client: redis.Redis) -> None:
     assert client.pexpiretime("list") == client.pexpiretime("text") == LATER_MS
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("is_chunked", [False, True])
 @pytest.mark.parametrize("name", ["k3", "list", "text"])
 def test_an_existing_key_is_changed_only_with_replace(

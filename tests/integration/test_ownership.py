@@ -67,7 +67,7 @@ def nodes(killed: dict[str, Path], tmp_path: Path) -> dict[str, Path]:
     return {engine: give(Path(shutil.copytree(path, tmp_path / engine))) for engine, path in killed.items()}
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("engine", OTHER_ENGINE)
 @pytest.mark.parametrize("command", ["recover", "convert"])
 def test_files_belong_to_the_owner_also_after_a_kill(nodes: dict[str, Path], engine: str, command: str) -> None:

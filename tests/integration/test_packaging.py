@@ -44,7 +44,7 @@ def image_source(directory: Path) -> Path:
     return source
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("origin", ["sdist", "image"])
 def test_a_wheel_prints_every_file(origin: str, tmp_path: Path) -> None:

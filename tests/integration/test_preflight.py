@@ -87,7 +87,7 @@ def test_an_invalid_setting_prints_one_line_and_exits_with_status_2(tmp_path: Pa
     assert done.stderr == "respkv: rename-command: no such command: NOSUCH\n"
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "expected"),

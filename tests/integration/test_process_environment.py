@@ -40,7 +40,7 @@ def node(directory: Path, redirections: str = "", before: str = "", **options: s
         cluster.stop()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("redirections", ["<&-", "2>&-", ALL_CLOSED])
 def test_a_node_runs_without_standard_streams(tmp_path: Path, redirections: str) -> None:
     log = {} if redirections == "2>&-" else {"LOG_FILE": str(tmp_path / "log")}
@@ -104,7 +104,7 @@ def test_a_low_thread_limit_gives_a_one_line_error(
     assert output.count("\n") == 1
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("umask", "directories", "log"), [("000", 0o775, 0o664), ("002", 0o775, 0o664), ("027", 0o750, 0o640)]
 )

@@ -325,7 +325,7 @@ REPEAT = b"redis.call('INCR', 'n') local s, t = string.rep('x', 1e6), {} for i =
 PACK = b"redis.call('INCR', 'n') local s = string.rep('x', 5e7) return #struct.pack('c0c0c0c0c0', s, s, s, s, s)"
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("nodes", [1, 3], ids=["one node", "through a follower"])
 def test_a_node_keeps_serving_after_scripts_run_out_of_memory(tmp_path: Path, nodes: int) -> None:
     # Filling Lua's memory blocks the event loop, for seconds on a loaded machine.

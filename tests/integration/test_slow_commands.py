@@ -134,7 +134,7 @@ def test_only_function_kill_stops_a_function(client: redis.Redis, pool: ThreadPo
         function.result(60)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_a_script_of_several_seconds_completes_without_a_leader_change(
     cluster: TestCluster, client: redis.Redis
 ) -> None:

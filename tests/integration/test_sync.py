@@ -129,7 +129,7 @@ def test_the_child_ends_when_the_client_disconnects(node: NodeProcess, has_begun
     wait_until(lambda: node.log().count("the connection was closed") > failures, "the export fails")
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("fault", ["kill the child", "kill the node", "stop the node", "delete the user"])
 def test_a_file_that_is_cut_short_has_no_end_mark(node: NodeProcess, fault: str) -> None:
     node.call("ACL", "SETUSER", "dumper", "on", "nopass", "~*", "+@all")

@@ -109,6 +109,7 @@ def program(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.mark.parametrize("shards", [1, 3], ids=["one shard", "three shards"])
+@pytest.mark.sample(release=len(PROGRAMS))
 def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: str, shards: int) -> None:
     """No library uses hash tags. The leader of shard 0 also coordinates the cross-shard commands."""
     with running_cluster(tmp_path / "cluster", shards=shards, **DEFAULT_TIMEOUT) as cluster:
@@ -128,6 +129,7 @@ def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: 
 
 
 @pytest.mark.parametrize("shards", [1, 3], ids=["one shard", "three shards"])
+@pytest.mark.sample(release=2)
 def test_libraries_fail_over_to_another_node_behind_a_load_balancer(tmp_path: Path, program: str, shards: int) -> None:
     with (
         running_cluster(tmp_path / "cluster", shards=shards, **DEFAULT_TIMEOUT) as cluster,

@@ -33,6 +33,7 @@ def port(follower_port: int) -> str:
 
 @pytest.mark.skipif(not (HERE / "node_modules").exists(), reason=MISSING)
 @pytest.mark.parametrize("name", ["langchain", "redis-om", "node-redis-4", "node-redis"])
+@pytest.mark.sample(release=4)
 def test_a_javascript_application_works_at_its_first_and_second_start(port: str, name: str) -> None:
     for start in "12":
         subprocess.run(["node", "search.mjs", name, port, start], cwd=HERE, check=True)
@@ -40,6 +41,7 @@ def test_a_javascript_application_works_at_its_first_and_second_start(port: str,
 
 @pytest.mark.skipif(not PYTHON.exists(), reason=MISSING)
 @pytest.mark.parametrize("name", ["om_deletion", "redisvl_places"])
+@pytest.mark.sample(release=2)
 def test_a_python_application_works(port: str, name: str) -> None:
     # A query waits for the writes before it to be indexed, which on a loaded machine exceeds redis-py's 5 seconds.
     url = f"redis://127.0.0.1:{port}?socket_timeout={PROGRESS_S}"

@@ -16,6 +16,7 @@ PROGRAMS = {"celery": "../../.venv-libraries/bin/python jobs.py", "sidekiq": "ru
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.sample(release=2)
 def test_a_job_queue_continues_on_the_new_master(tmp_path: Path, name: str, fault: str) -> None:
     """The library must complete jobs while its node is still down, and then again after the next master fails."""
     command = PROGRAMS[name].split()

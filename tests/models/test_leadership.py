@@ -43,7 +43,7 @@ def endless_state(cut, lacking, placed, choose=next_leader):
     return None
 
 
-@pytest.mark.ci_cases(8)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("placed", NAMES)
 @pytest.mark.parametrize("lacking", ["", "a", "b", "c", "ab", "ac", "bc", "abc"])
 @pytest.mark.parametrize("cut", ["", "ab", "ac", "bc"])

@@ -98,7 +98,7 @@ def printed(value: Any) -> Any:
     return value
 
 
-@pytest.mark.ci_cases(4)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_any_number_of_shards_agrees_with_the_model(seed: int) -> None:
     rng = Random(seed)

@@ -69,7 +69,7 @@ def _check_power_loss(scenario: WriteScenario) -> None:
     shutil.rmtree(scenario.root)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("part", range(4))
 def test_power_loss_at_any_call_recovers_a_committed_state(tmp_path: Path, part: int) -> None:
     whole = _begin(tmp_path / "whole")
@@ -92,7 +92,7 @@ def test_power_loss_while_the_first_file_is_created_leaves_a_log_that_opens(tmp_
         _check_power_loss(scenario)
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("part", range(4))
 def test_writes_dropped_by_a_failed_sync_are_durable_after_reopening(tmp_path: Path, part: int) -> None:
     whole = _begin(tmp_path / "whole")

@@ -63,7 +63,7 @@ def step(rng, run, model):
             assert run("BF.MADD", "k", *items) == list(map(model.add, items))
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", seeds(1, 8))
 def test_a_filter_equals_its_model(tmp_path, seed):
     rng = Random(seed)

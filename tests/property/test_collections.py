@@ -176,7 +176,7 @@ def walk(value: HashValue | SortedSetValue) -> list[tuple[bytes, Any]]:
     return found
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(12))
 def test_collections_match_the_model(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

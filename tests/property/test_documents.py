@@ -101,7 +101,7 @@ def assert_equal(rng: Random, document: Any, entry: list[Any] | None) -> None:
         assert (document.text() if rng.randrange(2) else serialize(document.content())) == text
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 @pytest.mark.parametrize(("seed", "rewrite_share"), [(1, 0.5), (2, 0.15), (3, 0.001)])
 def test_documents_equal_a_model(tmp_path: Path, engine: str, seed: int, rewrite_share: float) -> None:

@@ -141,8 +141,7 @@ def compare(directory, seed, engine="bitcask"):
     return replicas.counts
 
 
-@pytest.mark.ci_cases(1)
-@pytest.mark.release_cases(4)
+@pytest.mark.sample(1, release=4)
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 @pytest.mark.parametrize("first", range(0, 24, 4))
 def test_running_ahead_changes_no_reply_and_no_data(tmp_path, first, engine):

@@ -132,7 +132,7 @@ class World:
             assert {name: value.get(name) for name in fields} == {name: text for name, (text, _) in fields.items()}
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_fields_exist_until_they_expire(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

@@ -152,7 +152,7 @@ def write(rng: Random, shard: OneShard, document: Any) -> None:
     assert shard("JSON.GET k") == text_of(document), line
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("padding", ["", PADDING], ids=["small", "large"])
 @pytest.mark.parametrize("seed", range(3))
 def test_writes_match_the_model_and_survive_a_restart(tmp_path: Path, seed: int, padding: str) -> None:

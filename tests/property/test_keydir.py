@@ -183,8 +183,7 @@ STEPS = {
 }  # fmt: skip
 
 
-@pytest.mark.ci_cases(2)
-@pytest.mark.release_cases(40)
+@pytest.mark.sample(2, release=40)
 @pytest.mark.parametrize("seed", seeds(quick=4, total=200))
 def test_a_bitcask_agrees_with_a_dict_however_its_keydir_is_packed(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

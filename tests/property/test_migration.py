@@ -242,7 +242,7 @@ def _reachable_pages(machine: Machine) -> Iterator[bytes]:
                 yield from below(root, order, top)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize(("source", "target"), [(0, 1), (1, 0), (1, 2)])
 def test_slots_move_and_return_under_random_commands_and_faults(

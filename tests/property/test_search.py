@@ -255,7 +255,7 @@ class Run:
         self.matches += len(matches)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_queries_agree_with_a_scan(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     # Each check ends a time slice, so that writes and queries run during saves and loads.

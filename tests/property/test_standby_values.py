@@ -30,7 +30,7 @@ def run(tmp_path, request):
         yield run
 
 
-@pytest.mark.ci_cases(10)
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("seed", seeds(1, 6))
 @pytest.mark.parametrize("kind", COMMANDS)
 def test_the_target_equals_the_source_after_every_update(tmp_path, kind, seed):

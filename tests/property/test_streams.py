@@ -89,7 +89,7 @@ class World:
         assert list(stream.groups()) == [group]
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_stream_matches_the_model(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

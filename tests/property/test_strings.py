@@ -128,7 +128,7 @@ class Strings:
                 assert db.string(key) == (value if key in truth else None)
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(8))
 def test_strings_match_a_plain_bytes_model(tmp_path: Path, seed: int) -> None:
     strings = Strings(tmp_path, Random(seed))

@@ -79,7 +79,7 @@ def compare(rng: random.Random, vectors: FlatVectors, model: Model) -> float:
     return sum(exact[number] <= radius for number in found) / len(found)
 
 
-@pytest.mark.ci_cases(6)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(("component", "metric"), CASES)
 @pytest.mark.parametrize("algorithm", ["FLAT", "HNSW"])
 def test_queries_match_brute_force(

@@ -13,7 +13,6 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     for item in items:
         if item.path.parent == HERE and "released" in item.fixturenames and item.callspec.params["version"] != LATEST:
             item.add_marker(pytest.mark.campaign)
-            item.add_marker(pytest.mark.release_cases(2))
 
 
 @pytest.fixture

@@ -223,7 +223,7 @@ def test_a_stable_leader_seed_fails_if_a_returning_follower_deposes_the_leader()
         assert "loses leadership for no reason" in run(FAMILIES["stable leader"][0]).failure
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11, MIGRATIONS_FROM + 11, 1798818581289426])
 def test_a_seed_replays_identically_in_another_process(seed: int) -> None:
     """The last seed has large streams and cold reads."""

@@ -47,7 +47,7 @@ def with_next_command(found: LogPage, command: bytes) -> LogPage:
     return replace(found, entries=[known, (command, index, term), *rest])
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_restores_are_consistent_under_faults(seed):
@@ -55,7 +55,7 @@ def test_restores_are_consistent_under_faults(seed):
 
 
 @pytest.mark.campaign
-@pytest.mark.release_cases(12)
+@pytest.mark.sample(release=12)
 @pytest.mark.parametrize("seed", range(SEEDS.stop, 100))
 def test_restores_are_consistent_with_more_seeds(seed):
     simulate(seed)

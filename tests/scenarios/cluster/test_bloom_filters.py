@@ -21,7 +21,7 @@ def pages(sim, name="a"):
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @each_engine
 def test_growing_filters_survive_a_failover_during_a_migration_and_a_power_loss(engine):
     with Sim(nodes=3, shards=1, engine=engine, tunables=Tunables(migration_probed_pages_max=20)) as sim:

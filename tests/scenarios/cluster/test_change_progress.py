@@ -59,7 +59,7 @@ def test_an_uncached_large_collection_counts_by_its_pages(engine: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 @pytest.mark.parametrize("command", ["SET {}", "JSON.SET {} $", "HSET {} field"])
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 def test_an_uncached_huge_value_counts_by_its_bytes(engine: str, command: str) -> None:
     with Sim(nodes=1, engine=engine) as sim:
         sim.client("a").mset(FEW)

@@ -48,7 +48,7 @@ def set_bits(sim: Sim, offsets: list[int], at_once: int) -> None:
     assert sum(len(encode(message)) for message in messages) / len(offsets) < 500 * (len(nodes) - 1) + 1
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize(("cache_bytes", "at_once"), [(1 << 20, 1), (0, 25)], ids=["cached", "not"])

@@ -68,7 +68,7 @@ def after(seconds, ttls_s):
 # -- migrations
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("change", ["ADD-SHARD 2", "REMOVE-SHARD 1"])
 @pytest.mark.parametrize("ahead", [0, 1])

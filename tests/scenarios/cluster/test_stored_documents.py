@@ -28,7 +28,7 @@ def assert_logs(sim: Sim, keys: list[str], count: int, padding: str = PADDING) -
     sim.assert_replicas_equal()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 def test_changes_survive_a_failover_during_a_migration_a_refill_and_a_power_loss(engine: str) -> None:

@@ -43,7 +43,7 @@ def wait_for_script(sim: Sim, last_word: bytes) -> None:
     sim.run_until(runs, "the script runs")
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("read", ["XRANGE s - +", "XREVRANGE s + -", "XINFO STREAM s FULL COUNT 0"])
 def test_a_large_reply_of_a_slow_execution_leaves_the_stream_unchanged(read: str) -> None:

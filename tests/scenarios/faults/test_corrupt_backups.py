@@ -109,7 +109,7 @@ def test_corruption_in_the_last_writes_is_not_a_torn_tail(is_dead):
         assert restore(archiver) == (["new", "other"], [])
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @on_both_engines
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_no_base_copy_is_taken_while_a_key_is_lost(engine, nodes):

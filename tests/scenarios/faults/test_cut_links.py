@@ -23,7 +23,7 @@ def report_no_links(sim: Sim, names: str) -> None:
         sim[name].server.resources.facts.extend_report = lambda report, _view: replace(report, unreachable=())
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("notice", [True, False])
 def test_the_shards_stay_on_the_node_that_reaches_all_others(notice):

@@ -97,7 +97,7 @@ def inflict(disk, kind, damage, place):
     return path.name
 
 
-@pytest.mark.release_cases(150)
+@pytest.mark.sample(release=150)
 @pytest.mark.parametrize(("engine", "nodes", "moment", "kind", "damage", "place"), list(rows()))
 def test_damage(sample_of, engine, nodes, moment, kind, damage, place):
     may_fail = nodes == 1 and kind.has_records

@@ -71,7 +71,7 @@ def test_a_degraded_leader_hands_over_until_the_cause_ends(sim: Sim, resource: s
     assert writable(sim) == "abc"
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("resource", ["disk", "memory", "no victims"])
 def test_the_leader_stays_if_all_nodes_are_degraded(sim: Sim, resource: str) -> None:

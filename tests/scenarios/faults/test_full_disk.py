@@ -62,7 +62,7 @@ def recover(sim: Sim, names: str) -> None:
     sim.assert_replicas_equal()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 3])
 def test_a_follower_whose_disk_fills_forwards_commands_and_catches_up_when_it_has_space(shards: int) -> None:
@@ -88,7 +88,7 @@ def test_a_follower_whose_disk_fills_forwards_commands_and_catches_up_when_it_ha
             recover(sim, "c")
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("shards", "is_quota"), [(1, False), (3, False), (1, True)])
 @pytest.mark.slow
 def test_a_follower_that_the_data_has_outgrown_returns_after_keys_are_deleted(shards: int, is_quota: bool) -> None:
@@ -133,7 +133,7 @@ def test_a_follower_that_is_not_needed_leaves_some_space_free() -> None:
         assert {event["reason"] for event in sim.events("replica_halted")} == {"the disk is nearly full"}
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["a", "c"], ids=["leader", "follower"])
 @pytest.mark.parametrize("is_quota", [False, True], ids=["disk", "quota"])
@@ -325,7 +325,7 @@ def test_a_replica_stays_halted_while_only_its_own_directory_is_full() -> None:
         recover(sim, "c")
 
 
-@pytest.mark.ci_cases(4)
+@pytest.mark.sample(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 @pytest.mark.parametrize("action", ["restarts", "reopens", "deletes"])
@@ -411,7 +411,7 @@ def test_a_halted_follower_resumes_if_the_leader_cannot_reach_the_other_one(sim:
     assert sim.call("a", ["DEL", *keys]) == 1
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("full", ["bc", "abc"])
 def test_a_majority_of_full_disks_rejects_writes_loses_nothing_and_recovers(full: str) -> None:

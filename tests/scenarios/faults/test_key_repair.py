@@ -67,7 +67,7 @@ def test_a_repair_moves_one_key_and_costs_no_vote():
         sim.wait_for_leaders("a")
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [-2000 - 5, -2000 - 9, -2000 - 22 - 48], ids=["key", "length", "frame"])
 @pytest.mark.parametrize("is_sealed", [True, False], ids=["hint", "no hint"])
@@ -298,7 +298,7 @@ def test_the_log_is_searched_again_in_a_new_term():
         wait_intact(sim)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_only_the_commands_that_need_a_lost_key_fail(nodes):
@@ -453,7 +453,7 @@ def test_more_lost_keys_than_one_request_holds_do_not_move_leadership():
         assert len(sim.events("leader_elected")) == 1
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 @pytest.mark.parametrize("command", ["GET", "GETDEL"])

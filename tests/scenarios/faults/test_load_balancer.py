@@ -61,7 +61,7 @@ def test_one_of_several_preferred_leaders_attracts_clients_without_leading():
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("leader", "ac")
 @pytest.mark.parametrize(("every", "renewed"), [(1, 1), (6, 1), *((every, CLIENTS) for every in (1, 4, 7, 8, 9, 99))])
 def test_the_leader_and_the_balancer_do_not_chase_each_other(leader, every, renewed):

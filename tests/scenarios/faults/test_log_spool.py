@@ -209,7 +209,7 @@ def test_one_snapshot_is_enough_however_much_is_written_meanwhile():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keep_bytes", [0, 16 * KIB])
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 def test_one_snapshot_is_enough_for_a_new_node(keep_bytes: int):
     with cluster(journal_keep_bytes=keep_bytes) as sim:
         write(sim, MISSED)

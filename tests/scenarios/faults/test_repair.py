@@ -97,7 +97,7 @@ def wait_repaired(sim, name):
     )
 
 
-@pytest.mark.ci_cases(4)
+@pytest.mark.sample(4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "corruption",

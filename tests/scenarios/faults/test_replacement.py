@@ -203,7 +203,7 @@ def test_a_rebuild_refuses_a_log_with_missing_entries():
 SMALL = {f"small:{number}": value_of(f"small:{number}")[:200] for number in range(200)}
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("first", ["GET small:100", "SET small:100 1"])

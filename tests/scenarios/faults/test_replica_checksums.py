@@ -31,7 +31,7 @@ def compare(sim):
     return sim.run_until(complete_report, "all replicas are compared")
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("alteration", ALTERATIONS)
 def test_every_kind_of_difference_is_attributed_to_its_replica(alteration):

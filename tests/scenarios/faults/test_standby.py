@@ -40,7 +40,7 @@ def standby(edits):
         yield Standby(sim, edits)
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("error", [SystemExit, ClientError])
 @pytest.mark.parametrize(("is_late", "is_split"), [(True, False), (False, False), (False, True)])
 def test_a_fault_at_any_transaction_and_a_second_one_change_nothing(standby, monkeypatch, error, is_late, is_split):

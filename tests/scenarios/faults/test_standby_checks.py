@@ -88,7 +88,7 @@ def test_no_position_claims_consistency_after_a_loss_during_a_reconnect(standby,
 
 @pytest.mark.parametrize("scope", [{}, {"pattern": b"k*"}])
 @pytest.mark.parametrize("has_position", [False, True], ids=["other shard", "shard of the position"])
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 def test_the_loss_of_a_whole_shard_is_found_and_repaired(recording, scope, has_position):
     with Sim(nodes=2, shards=2) as sim:
         standby = Standby(sim, recording)
@@ -120,7 +120,7 @@ def expiring():
 
 @pytest.mark.parametrize("scope", [{}, {"pattern": b"k*"}], ids=["expired keys", "pattern"])
 @pytest.mark.parametrize("fault", ["none", "loss", "outage"])
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 def test_the_final_check_searches_all_keys_if_the_counts_are_inconclusive(expiring, scope, fault):
     """The search takes longer than the time limit of a stop, and the fault awaits it in the last database."""
 
@@ -177,7 +177,7 @@ def test_an_eviction_policy_on_any_node_withdraws_consistency_until_it_is_reset(
         standby.assert_current()
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ahead_s", [{}, {"b": 600}, {"a": -600, "b": -600}])
 def test_expiry_by_any_clock_is_no_difference(ahead_s):
     commands = "SET k{0} v EX {1}", "HSET h{0} f v", "HEXPIRE h{0} {1} FIELDS 1 f"

@@ -352,7 +352,7 @@ def test_a_replica_whose_vote_may_be_in_the_corrupt_frame_becomes_a_stranger():
         assert sim.replica("c").group.log.voter_status is VoterStatus.STRANGER
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_random_corruption_of_all_journals_loses_nothing(seed):

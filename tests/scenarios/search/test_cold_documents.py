@@ -215,7 +215,7 @@ def write_at_random(wire: SimWire, rng: random.Random, kind: str, model: dict[st
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("kind", ["HASH", "JSON"])
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])

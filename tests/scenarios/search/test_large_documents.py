@@ -55,7 +55,7 @@ def store(sim: Sim, key: str = KEY) -> None:
     sim.run(6)
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", [0, 1], ids=["leader", "follower"])
 @pytest.mark.parametrize("has_deltas", [False, True])
@@ -70,7 +70,7 @@ def test_background_indexing(sim: Sim, monkeypatch, shard: int, has_deltas: bool
     sim.run_until(lambda: parsed)
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_indexed", [False, True])
 @pytest.mark.parametrize("in_transaction", [False, True])

@@ -85,7 +85,7 @@ def slow_down_commits(sim: Sim) -> None:
         sim.slow_disk(name, SYNC_S)
 
 
-@pytest.mark.ci_cases(5)
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("delay_s", [0, SYNC_S / 2], ids=["at once", "during the commit"])
 @pytest.mark.parametrize(
     ("nodes", "shards", "name"),

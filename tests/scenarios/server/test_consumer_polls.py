@@ -37,7 +37,7 @@ def seen_ms(client, key: str) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases(4)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("poll", POLLS)
 def test_a_poll_that_finds_nothing_resets_the_idle_time_without_a_log_entry(poll):
     with Sim(shards=2) as sim, sim.connect("c") as client:

@@ -28,7 +28,7 @@ WRITES = {
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases(4)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("nodes", "through"), [(1, "a"), (3, "c")])
 @pytest.mark.parametrize("write", WRITES)
 def test_a_write_across_shards_invalidates_before_the_next_reply(nodes, through, write):
@@ -45,7 +45,7 @@ def test_a_write_across_shards_invalidates_before_the_next_reply(nodes, through,
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("mode", ["ON", "ON BCAST"])
 @pytest.mark.parametrize("is_first", [True, False], ids=["first client", "later client"])
 def test_a_client_that_starts_tracking_after_a_flush_is_not_told_of_it(mode, is_first):

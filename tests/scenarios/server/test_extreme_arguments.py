@@ -47,7 +47,7 @@ def replies(wire: Wire, commands: list[str | list[bytes]]) -> bytes:
         return wire.raw("PING")
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("view", ["port", "cluster_port"])
 def test_no_command_fails_internally_or_closes_the_connection(sim: Sim, view: str) -> None:

@@ -100,7 +100,7 @@ def disturb(sim: Sim, workload: Workload, rng: random.Random) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.release_cases(40)
+@pytest.mark.sample(release=40)
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(n, marks=pytest.mark.campaign) for n in range(3, 300))])
 def test_no_element_is_lost_or_duplicated(seed):
     rng = random.Random(seed)

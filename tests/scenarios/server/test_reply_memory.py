@@ -32,7 +32,7 @@ def is_answered(client: Socket) -> bool:
     return client.is_closed or len(data) == 1000 or b"-ERR pending replies" in data
 
 
-@pytest.mark.ci_cases(6)
+@pytest.mark.sample(6)
 @pytest.mark.slow
 @pytest.mark.parametrize("request_name", REQUESTS)
 @pytest.mark.parametrize("name", ["a", "b"], ids=["leader", "forwarded"])

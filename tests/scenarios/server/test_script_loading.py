@@ -24,7 +24,7 @@ def hold_commits(sim: Sim, shard: int):
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("through", ["a", "b"], ids=["follower", "leader"])
 @pytest.mark.parametrize("in_multi", [False, True])
 def test_a_pipelined_evalsha_finds_the_script_on_a_slow_shard(through, in_multi):
@@ -70,7 +70,7 @@ def test_a_known_script_needs_no_entry_and_no_further_message():
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_an_unavailable_shard_delays_one_script_and_gets_all_when_it_returns(is_flushed):
     with Sim(shards=3) as sim, sim.connect("a") as client:

@@ -88,7 +88,7 @@ def test_appending_pauses_during_a_leadership_transfer_and_then_resumes(sim):
     assert_converged(sim, bytes(20_000))
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_large_values_have_one_outcome_and_leak_nothing_under_any_faults(seed):

@@ -105,7 +105,7 @@ def test_a_large_read_is_not_logged_and_its_reply_comes_with_the_response(sim, n
 @pytest.mark.parametrize("name", "bd")
 @pytest.mark.parametrize("fault", ["killed", "silent", "reconnected"])
 @pytest.mark.parametrize("case", ["pipeline", "transaction", "script"])
-@pytest.mark.ci_cases(6)
+@pytest.mark.sample(6)
 @pytest.mark.slow
 def test_only_the_large_read_fails_if_the_response_is_lost(sim, name, fault, case):
     commands, _, expected = READS[case]

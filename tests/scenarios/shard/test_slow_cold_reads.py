@@ -60,7 +60,7 @@ def longest_write_s(sim, reader, through="a"):
     raise AssertionError("the read does not end")
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("engine", "nodes", "reads"),
     [

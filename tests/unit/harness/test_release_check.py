@@ -40,6 +40,11 @@ FILES = {
     "tests/__init__.py": "",
     "tests/conftest.py": CONFTEST,
     "tests/support/pages.py": 'PAGE = "json.md"',
+    "tests/jobs/__init__.py": "",
+    "tests/jobs/__main__.py": "import tests.jobs.queue",
+    "tests/jobs/queue.py": "",
+    "tests/jobs/go/main.go": "",
+    "tests/test_jobs.py": 'def test_jobs(): ["-m", "tests.jobs"]',
     "README.md": "",
     "tests/test_a.py": "from tests.support.release_check import product_digest\ndef test_a(): ...",  # like the seeds
     "tests/test_guide.py": "from tests.support import pages\ndef test_guide(): ...",
@@ -54,7 +59,8 @@ class Repository:
         self.output = ""
         for name, text in FILES.items():
             self.write(name, text)
-        for name in (".ci/suites", ".ci/python", "tests/support/release_check.py", "tests/support/variants.py"):
+        helpers = [f"tests/support/{name}.py" for name in ("inputs", "release_check", "variants")]
+        for name in (".ci/suites", ".ci/python", *helpers):
             self.write(name, (ROOT / name).read_text())
         self.write("Makefile", (ROOT / "Makefile").read_text() + TARGETS)
         for stamp in (".venv/.stamp-dev", ".venv-lowest/.stamp", ".venv-image/.stamp"):
@@ -85,19 +91,22 @@ def repository(tmp_path: Path) -> Repository:
 
 
 def test_an_edit_repeats_the_tests_that_depend_on_it(repository: Repository) -> None:
-    both = {"test_a", "test_guide"}
-    assert repository.check("FLAGS=-n1") == both
+    every = {"test_a", "test_guide", "test_jobs"}
+    assert repository.check("FLAGS=-n1") == every
     for name, repeated in {
         "docs/search.md": set(),
         "README.md": set(),
         "docs/json.md": {"test_guide"},
         "tests/test_a.py": {"test_a"},
-        "tests/support/pages.py": both,
-        "respkv/node.py": both,
+        "tests/support/pages.py": {"test_guide"},
+        "tests/jobs/queue.py": {"test_jobs"},
+        "tests/jobs/go/main.go": {"test_jobs"},
+        "tests/conftest.py": every,
+        "respkv/node.py": every,
     }.items():
         repository.write(name, FILES[name] + "\n")
         assert repository.check() == repeated, name
-    assert repository.check("RELEASE_TARGETS=other") == both
+    assert repository.check("RELEASE_TARGETS=other") == every
 
 
 def test_an_interrupted_check_resumes_and_names_what_passed_only_on_a_retry(repository: Repository) -> None:
@@ -116,7 +125,12 @@ def test_interrupted():
     assert repository.check("RECORDS=records", passes=False) == {"test_a", "test_leak", "test_interrupted"}
     assert "\nfailed: one tests/test_b.py::test_leak" in repository.output
     repository.write("fixed", "")
-    assert repository.check("RECORDS=records", "FLAGS=-n1") == {"test_leak", "test_interrupted", "test_guide"}
+    assert repository.check("RECORDS=records", "FLAGS=-n1") == {
+        "test_leak",
+        "test_interrupted",
+        "test_guide",
+        "test_jobs",
+    }
     retries = [line for line in repository.output.splitlines() if line.startswith("passed only")]
     assert retries == ["passed only on a retry: one tests/test_b.py::test_leak (1 failed)"]
 
@@ -137,14 +151,17 @@ def test_a_missing_redis_8_fails(repository: Repository) -> None:
     assert "missing: Redis 8" in repository.output
 
 
-def test_the_sample_changes_with_the_product_unless_the_earlier_record_is_continued(repository: Repository) -> None:
-    marks = ("campaign", "release_cases(3)", "parametrize('case', range(100))")
+def test_a_change_to_the_product_repeats_the_check_with_another_sample(repository: Repository) -> None:
+    marks = ("campaign", "sample(release=4)", "parametrize('case', range(100))")
     repository.write("tests/test_b.py", "\n@pytest.mark.".join(["import pytest", *marks]) + "\ndef test_b(case): ...")
     first = repository.check()
-    [record] = (repository.root / "build/release-check").iterdir()
     repository.write("respkv/node.py", "fixed = True")
-    assert repository.check(f"DIGEST={record.stem}") == set()
-    assert "5 of them ran on an earlier product" in repository.output
     second = repository.check()
-    assert len(first) == len(second) == 5
+    assert len(first) == len(second) == 7
     assert first != second
+
+
+def test_a_change_to_the_product_during_the_check_fails_it(repository: Repository) -> None:
+    repository.write("tests/test_b.py", "def test_b(): open('respkv/node.py', 'w').write('fixed = True')")
+    repository.check("RELEASE_TARGETS=one other", passes=False)
+    assert "the product has changed during the release check" in repository.output

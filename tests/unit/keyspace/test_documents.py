@@ -124,7 +124,7 @@ def test_a_document_that_shrinks_frees_its_space(shard: OneShard) -> None:
     assert shard("MEMORY USAGE k") < 2000
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", ["bitcask"], indirect=True)
 @pytest.mark.parametrize(

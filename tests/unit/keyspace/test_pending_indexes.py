@@ -137,7 +137,7 @@ def assert_indexes_match_rows(replica: Leader, rng: random.Random) -> None:
         assert stream.consumer_count(group) == len(list(stream.consumers(group)))
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(quick=1, total=4))
 def test_indexes_match_the_rows_across_discarded_runs_eviction_and_leader_changes(tmp_path: Path, seed: int) -> None:

@@ -333,7 +333,7 @@ def bytes_in_use(cask: Bitcask, number: int) -> int:
     return sum(record.size_at(contents, offset_of(link)) for link in found)
 
 
-@pytest.mark.ci_cases(16)
+@pytest.mark.sample(16)
 @pytest.mark.slow
 @each_merge_strategy
 @pytest.mark.parametrize("end", ["replaced", "deleted", "cleared", "group cleared", "deleted, and there again"])

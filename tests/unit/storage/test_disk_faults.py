@@ -530,7 +530,7 @@ def test_a_failed_call_while_receiving_a_snapshot_leaves_the_old_or_the_new_stat
 # --- repair ---
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.sample(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("corruption", ["data", "shard", "journal", "segments"])
 def test_a_failed_call_during_repair_never_hides_the_loss(tmp_path: Path, corruption: str) -> None:

@@ -164,7 +164,7 @@ def full_disk(suffix: str, room: int = 0, code: int = errno.ENOSPC) -> tuple[Fau
     return disk, disk.fail("create write", code, when=is_refused)
 
 
-@pytest.mark.ci_cases(10)
+@pytest.mark.sample(10)
 @pytest.mark.slow
 @pytest.mark.parametrize("large", [False, True])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])

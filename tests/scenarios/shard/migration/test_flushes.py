@@ -68,7 +68,7 @@ def test_an_attempt_outlasts_a_flush_of_either_shard(sim, shard, flush, database
     assert sim("GET {g}later", database) == b"v"
 
 
-@pytest.mark.ci_cases(1)
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("disturbance", ["FLUSHDB", "SWAPDB 1 2", "FLUSHALL"])
 def test_the_copy_becomes_ready_under_constant_flushes(sim, disturbance):

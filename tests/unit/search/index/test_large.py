@@ -71,7 +71,7 @@ def keys_only() -> Index:
     return index
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.sample(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("descending", [False, True])
 @pytest.mark.parametrize("count", [1, 10, 3000])
