@@ -104,9 +104,10 @@ def test_moved_keys_survive_a_power_failure_of_the_target_with_appendfsync_no():
 @finds("masking_discards_staged_writes")
 def test_a_part_survives_a_cross_shard_copy_of_its_key_in_the_same_entry():
     with Sim(shards=3, replicas=1) as sim:
+        sim.call("a", ["SET", "text{a}", "v" * 2000])
         stage(sim, "g", target=0)
         sim.slow_disk("a", 0.4)
-        sim.send("a", "INCR c{a}")  # the part and the COPY queue up behind it
+        sim.send("a", "APPEND text{a} v")  # nothing runs ahead of it, so the part and the COPY queue up
         sim.run(STEP_S)
         sim.repair_disk("a")
         sim.execute("b", "SET s{g} 0")
