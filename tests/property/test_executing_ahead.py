@@ -160,17 +160,38 @@ def test_ordinary_commands_do_not_wait_for_the_log(tmp_path):
             leader.commit(result)
 
 
+@pytest.mark.parametrize("has_bug", [False, pytest.param(True, marks=pytest.mark.mutation)])
+def test_a_discarded_execution_leaves_no_trace_in_a_collection_that_is_in_flight(tmp_path, monkeypatch, has_bug):
+    if has_bug:
+        monkeypatch.setattr(PageCache, "reuse", lambda *_: True)
+    with leading(tmp_path) as leader:
+        machine = leader.machine
+        first = machine.run(NOW_MS, [ops("RPUSH list kept")])
+        machine.run(NOW_MS, [ops("RPUSH list discarded")], in_flight=[first.changes])
+        machine.discard_execution()
+        replies = []
+
+        def read():
+            replies.extend(machine.run(NOW_MS, [ops("LRANGE list 0 -1")], in_flight=[first.changes]).replies)
+
+        if not machine.suspender.begin(read):
+            machine.db.stop_running_ahead()
+            machine.reader()
+            machine.apply(machine.applied + 1, 1, NOW_MS, first.changes.batch.columns(), first, is_own=True)
+            assert machine.suspender.resume()
+        assert (replies == [[b"kept"]]) != has_bug
+
+
 @pytest.mark.mutation
 @pytest.mark.parametrize(
     ("place", "name", "mistake"),
     [
         (WriteTxn, "_wait_if_in_flight", lambda *_: None),
         (WriteTxn, "wait_for_log", lambda *_: None),
-        (PageCache, "reuse", lambda *_: True),
         (AheadView, "get_cached", lambda self, key: self._engine.cache.get_cached(key)),
         (AheadView, "expiry", lambda self, key: self._engine.expiry(key)),
     ],
-    ids=["evicted page", "no wait", "discarded root", "read cache", "expiry"],
+    ids=["evicted page", "no wait", "read cache", "expiry"],
 )
 def test_the_histories_detect_a_missed_change(tmp_path, monkeypatch, place, name, mistake):
     monkeypatch.setattr(place, name, mistake)
