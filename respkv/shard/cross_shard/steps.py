@@ -196,7 +196,7 @@ def metered(reply: Reply, meter: Meter) -> Reply:
         raise Ended(RespError(oversize.text)) from None
 
 
-def note_use(db: Db, args: list[bytes]) -> None:
+def note_use(db: Db, args: list[bytes], reply: Reply = None) -> None:
     """Counts the command or step `args` as a use of its keys for LRU and LFU eviction.
 
     For LFU that waits until it is applied, because an aborted round is executed again.
