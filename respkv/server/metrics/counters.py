@@ -35,6 +35,11 @@ CROSS_SHARD_COUNTERS: Final = Counters[CrossShardStats](
     ("rounds", "Two-phase commits that this node coordinated and committed.", lambda stats: stats.rounds),
     ("aborts", "Two-phase commits that this node coordinated and aborted.", lambda stats: stats.aborts),
     (
+        "direct_calls",
+        "Calls of scripts on this node that another shard on this node answered without a message.",
+        lambda stats: stats.direct_calls,
+    ),
+    (
         "lock_waits",
         "Commands that waited for a two-phase commit to release a shard that this node leads.",
         lambda stats: stats.lock_waits,

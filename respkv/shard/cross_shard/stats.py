@@ -17,6 +17,8 @@ class CrossShardStats:
     """The rounds that committed, or ended as reads."""
     aborts: int = 0
     """The rounds that were aborted. Their transactions are retried, or fail with nothing applied."""
+    direct_calls: int = 0
+    """The requests of scripts that a participant on this node has answered in a direct call."""
     # As a participant:
     lock_waits: int = 0
     """The commands that had to wait for a round to release their shard or key."""

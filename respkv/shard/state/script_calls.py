@@ -6,7 +6,7 @@ if it needs another shard, it is aborted, and the client's node resubmits it to 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -174,11 +174,11 @@ class Running(msgspec.Struct, eq=False):
 class OtherShards(Protocol):
     """Executes the calls of a script that need more than the shard on which it runs."""
 
-    def are_needed(self, args: list[bytes]) -> bool:
-        """Whether the data command `args` may use another shard."""
+    def needed_for(self, args: list[bytes]) -> Collection[int]:
+        """Returns the shards of the keys that the data command `args` names, or none if it needs no other shard."""
 
-    def call(self, args: list[bytes], database: int) -> Reply:
-        """Executes `args` on the shards that it needs. May suspend the script, or abort it with `Ended`."""
+    def call(self, args: list[bytes], database: int, shards: Collection[int]) -> Reply:
+        """Executes `args`, which needs `shards`. May suspend the script, or abort it with `Ended`."""
 
 
 @dataclass(slots=True)
