@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from itertools import islice
 
 from respkv.reply import LargeBulk, Reply
+from respkv.reply_limit import overflows
+from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.callers import Caller, finish
 from respkv.storage.engine import LargeValueReader
 from respkv.storage.errors import Damaged
@@ -67,6 +69,15 @@ class LargeReads:
             self._pieces = iter(value)
         self._reads.append((read, value))
         self.senders.append(read.sender)
+
+    def may_advance(self, backlog: Backlog) -> bool:
+        """False while the current value is for another node, whose link has no room for it.
+
+        That node may have a large value in each of its requests, and a link that buffers too much is closed.
+        """
+        read, value = self._reads[0]
+        client = read.caller.client_of(read.token)
+        return not (isinstance(client, str) and overflows(backlog.undelivered_bytes(client), value.value_bytes))
 
     def advance(self) -> None:
         """Reads the next pieces of the current value, and answers its GET once it is complete."""

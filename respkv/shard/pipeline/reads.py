@@ -9,8 +9,13 @@ proposed, and a batch that is forwarded to the leader includes the pending reads
 for the disk stays behind, and its client's writes with it (`respkv.shard.pipeline.cold_batches`).
 
 A read must not see an older state than the previous read either. So a client's reads are in only one request to the
-leader at a time. One request serves all clients. If the leader reports that it waits for the disk, its reads are sent
-again in *separate* requests, one for each client, which delay no others.
+leader at a time. A *shared* request has the waiting reads of all clients that have none in flight. If the leader
+reports that it waits for the disk, its reads are sent again in *separate* requests, one for each client, which delay no
+others.
+
+Several shared requests may be in flight, so that a read does not wait for the round trip of another client's. The
+leader limits the time and the size of each response, but not their sum. So a node sends one at a time while it is
+contended or the replies are large.
 
 A read that is too slow becomes a batch, with its client's other reads, and waits for a turn
 (`respkv.shard.pipeline.turns`). So do costly reads beyond what one request to the leader has room for. The leader hands
@@ -37,7 +42,7 @@ from respkv.keyspace.suspension import ReadTooSlow
 from respkv.keyspace.values import ChangeInFlight, ColdRead, ReadNeedsLog
 from respkv.raft.group import Group
 from respkv.reply import RespError
-from respkv.reply_limit import BACKLOG_BYTES, size_of
+from respkv.reply_limit import BACKLOG_BYTES, backlog_full, size_of
 from respkv.shard.overload.budget import ITERATION_S, Budget
 from respkv.shard.overload.costs import COSTLY_S, delivery_s, is_cheap
 from respkv.shard.pipeline.backlog import Backlog
@@ -76,6 +81,11 @@ ATTEMPTS_MAX: Final = 32
 """A read that has been cold this often goes through the log, where it is suspended and so keeps its progress."""
 _PREFETCHES_MAX: Final = 4  # per read, whose data may not fit into memory
 LONG_WAIT_S: Final = 0.02
+SHARED_REQUESTS_MAX: Final = 8
+OVERLAPPED_READS_MAX: Final = 32
+"""With this many reads in shared requests, further ones wait for a response, because small requests cost more CPU."""
+LARGE_REPLIES_S: Final = 3.0
+"""After the leader has announced a slow response, replies are expected to be large for this long."""
 REQUEST_READS_MAX: Final = 256
 """A contended node forwards about this many reads that are not cheap at once. The leader would hand back any more."""
 _SLOT_EPOCH: Final = attrgetter("slot_epoch")
@@ -127,6 +137,7 @@ class _InFlight(NamedTuple):
     term: int
     reads: list[Read | None]  # None for a read that has timed out or moved into a batch
     is_separate: bool
+    is_overlapping: bool  # it was sent while a shared request was in flight
 
     def is_for(self, name: str, term: int) -> bool:
         return self.name == name and (self.term == term or -1 in (self.term, term))
@@ -165,6 +176,7 @@ class Reads:
         self._has_intact_copy = has_intact_copy
         self._large_reads = LargeReads(self._on_corruption)
         self._asked_at = float("-inf")
+        self._large_replies_until = float("-inf")
 
     def __bool__(self) -> bool:
         return bool(self.waiting)
@@ -352,7 +364,7 @@ class Reads:
 
     def advance_large(self) -> None:
         """Reads the next pieces of a large value, if one is being read."""
-        if self._large_reads:
+        if self._large_reads and self._large_reads.may_advance(self._backlog):
             self._large_reads.advance()
             self._wake()
 
@@ -483,21 +495,32 @@ class Reads:
         if self.asked:
             if not all(asked.is_for(name, term) for asked in self.asked.values()):
                 self.recall()
-            elif not all(map(_IS_SEPARATE, self.asked.values())):
+            elif not self._has_capacity():
                 return True
         reads, self.waiting = self._split_congested()
         groups = self._separate(reads) if self.asked or any(map(_IS_SEPARATE, reads)) else [reads]
         if self._budget.is_contended:
             groups = list(map(self._fit_to_budget, groups))
-        is_connected = True
+        is_connected, is_overlapping = True, not all(map(_IS_SEPARATE, self.asked.values()))
         for group in filter(None, groups):
             first = _by_epoch(group)[0]
             request, commands = next_request(), list(map(_ARGS, first))
             message = ReadRequest(self._leadership.shard, request, term, commands, first[0].slot_epoch)
             if is_connected := is_connected and self._send(name, message.wire()):
-                self.asked[request] = _InFlight(request, name, term, list(first), first[0].is_separate)
+                self.asked[request] = _InFlight(request, name, term, list(first), first[0].is_separate, is_overlapping)
             self.waiting += group[len(first) :] if is_connected else group
         return is_connected
+
+    def _has_capacity(self) -> bool:
+        """Whether another shared request may be sent."""
+        sizes = [len(asked.reads) for asked in self.asked.values() if not asked.is_separate]
+        if self._is_serial():
+            return not sizes
+        return len(sizes) < SHARED_REQUESTS_MAX and sum(sizes) < OVERLAPPED_READS_MAX
+
+    def _is_serial(self) -> bool:
+        """Whether only one shared request may be in flight."""
+        return self._budget.is_contended or self._batcher.now() < self._large_replies_until
 
     def _fit_to_budget(self, reads: list[Read]) -> list[Read]:
         """Returns the reads of a request that the leader may have time for, with the cheap ones first.
@@ -564,6 +587,10 @@ class Reads:
             return
         if status == FAILED:
             content = [content] * len(reads)
+        elif asked.is_overlapping and content and type(content[0]) is RespError and content[0] == backlog_full():
+            self._expect_large_replies()  # other responses have used up the leader's limit on undelivered replies
+            self._requeue(reads)
+            return
         for read, value in zip(reads, content, strict=False):
             if read is not None:
                 read.answer(value)
@@ -575,8 +602,11 @@ class Reads:
                 own = [read for read in self.waiting if read.sender == first.sender]
                 self.waiting = [read for read in self.waiting if read.sender != first.sender]
                 self._queue_as_batches(own)
-        if len(content) < len(reads) or self._budget.is_contended:  # the shard is making progress
+        if len(content) < len(reads) or self._is_serial():  # the shard is making progress
             self.postpone(self._batcher.new_deadline())
+
+    def _expect_large_replies(self) -> None:
+        self._large_replies_until = self._batcher.now() + LARGE_REPLIES_S
 
     def _requeue(self, reads: list[Read | None]) -> None:
         self.waiting = [read for read in reads if read is not None] + self.waiting
@@ -590,7 +620,10 @@ class Reads:
         senders = {read.sender for read in reads}
         for read in reads + [read for read in self.waiting if read.sender in senders]:
             read.deadline = self._batcher.later(read.deadline, delayed.value_bytes)
-        if delayed.value_bytes != DISK_WAIT or asked.is_separate:
+        if delayed.value_bytes != DISK_WAIT:
+            self._expect_large_replies()
+            return
+        if asked.is_separate:
             return
         for read in reads:
             read.is_separate = True
@@ -638,3 +671,5 @@ class Reads:
         self.waiting = [read for read in self.waiting if read.deadline > now]
         for read in late:
             read.answer(error())
+        if self._large_reads:  # they may be waiting for a link to drain
+            self._wake()

@@ -1,13 +1,16 @@
-"""Planted bugs in the outcome queries of nodes without a replica (`respkv.shard.pipeline.outcome_server`)."""
+"""Planted bugs in forwarded reads, and in the outcome queries of nodes without a replica (`respkv.shard.pipeline`)."""
 
 from __future__ import annotations
+
+from unittest.mock import patch
 
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline import outcome_server
 from respkv.shard.pipeline.outcome_client import OutcomeClient
 from respkv.shard.pipeline.outcome_server import OutcomeServer
+from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.messages import NOT_APPLIED
-from tests.sim.mutations.planting import Replace, mutation
+from tests.sim.mutations.planting import Replace, mutation, wrap
 
 
 @mutation("a node without a replica never asks for a lost outcome")
@@ -33,3 +36,11 @@ def request_not_fenced(replace: Replace) -> None:
 @mutation("a query for a blocked client ignores the log")
 def waiter_search_ignores_log(replace: Replace) -> None:
     replace(outcome_server, "_client_outcome", lambda number, *_: (number, NOT_APPLIED, b""))
+
+
+@mutation("a read is forwarded while an earlier one of its client is in a shared request")
+def read_overtakes_shared_request(replace: Replace) -> None:
+    @wrap(replace, Reads, "_separate")
+    def separate(original, self, reads):
+        with patch.object(self, "asked", {request: each for request, each in self.asked.items() if each.is_separate}):
+            return original(self, reads)
