@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.bench.delayed_links import DELAYED_HOST, delaying
 from tests.bench.processes import PeerError, running, wait_until_ready
 from tests.bench.wire import HOST, ServerError, ask, ask_info, fields
@@ -232,6 +233,7 @@ def start_respkv_cluster(
     shares_port: bool = False,
     tls: bool = False,
     delay_ms: float = 0,
+    tunables: Tunables = DEFAULT_TUNABLES,
     **options: str,
 ) -> Iterator[Target]:
     """Starts a cluster, by default three nodes that each replicate every shard. The target is shard 0's leader, n1.
@@ -259,7 +261,7 @@ def start_respkv_cluster(
             file.write_text(f'bind = "{HOST}"\n' + file.read_text().replace(f'"{HOST}"', f'"{DELAYED_HOST}"'))
     with (
         delaying(directory, delay_ms, [port + PEER_PORT_OFFSET for port in ports]),
-        _start_respkv(code, directory, arguments, options, ports, shards) as leaders,
+        _start_respkv(code, directory, arguments, options, ports, shards, tunables) as leaders,
     ):
         if shares_port:  # each process opens it only when it is ready
             wait_until(lambda: _count_listeners(shared_port) == nodes, "all processes listen on the shared port")
@@ -291,7 +293,13 @@ def _configure_tls_ports(files: list[Path], first: int) -> None:
 
 @contextmanager
 def _start_respkv(
-    code: Path, directory: Path, arguments: list[str], options: dict[str, str], ports: list[int], shards: int
+    code: Path,
+    directory: Path,
+    arguments: list[str],
+    options: dict[str, str],
+    ports: list[int],
+    shards: int,
+    tunables: Tunables = DEFAULT_TUNABLES,
 ) -> Iterator[dict[str, int]]:
     """Yields the port of each shard's leader; with several nodes, only after no leader has moved for STEADY_S."""
     log = directory / "respkv.log"
@@ -300,7 +308,7 @@ def _start_respkv(
 
     def not_ready_reason() -> str | None:
         nonlocal leaders, steady_since
-        found = _leaders(ports, shards)
+        found = find_leaders(ports, shards)
         if found != leaders:
             leaders, steady_since = found, time.monotonic()
         if len(ports) > 1 and time.monotonic() - steady_since < STEADY_S:
@@ -312,13 +320,13 @@ def _start_respkv(
         return None
 
     command = [sys.executable, "-m", "respkv", *arguments]
-    variables = environment(options) | {"PYTHONPATH": str(code)}
+    variables = environment(options, tunables) | {"PYTHONPATH": str(code)}
     with running(command, code, log, signal.SIGINT, variables) as process:
         wait_until_ready(process, log, not_ready_reason, timeout_s=300)  # it may load millions of keys
         yield leaders
 
 
-def _leaders(ports: list[int], shards: int) -> dict[str, int]:
+def find_leaders(ports: list[int], shards: int) -> dict[str, int]:
     """Maps each shard to the port of its self-reported leader. Raises ServerError unless each has exactly one."""
     leaders: dict[str, int] = {}
     for port in ports:
@@ -339,7 +347,7 @@ def _respkv_target(port: int, ports: list[int], leaders: dict[str, int], shards:
     facts = {"leaders": led, "client": f"n{ports.index(port) + 1}"}
 
     def problems() -> list[str]:
-        moved = [] if _leaders(ports, shards) == leaders else ["a leader moved during the load"]
+        moved = [] if find_leaders(ports, shards) == leaders else ["a leader moved during the load"]
         return moved + _wrong_appendfsync(ports, appendfsync)
 
     by_shard = [leaders[name] for name in sorted(leaders, key=lambda name: int(name.removeprefix("shard")))]

@@ -92,16 +92,7 @@ class ShardingBench:
         return lambda: self.bench.run(target, replace(self.bench.load, command=command, seed=next(seeds), **changes))
 
     def _alternate(self, cases: Mapping[Any, Case], rounds: int) -> Samples:
-        """Runs each case once per round, in reverse order in every second round."""
-        samples: Samples = {name: [] for name in cases}
-        for number in range(1, rounds + 1):
-            for name in list(cases)[:: 1 if number % 2 else -1]:
-                self.bench.progress(f"round {number}: {name}")
-                sample = cases[name]()
-                samples[name].append(sample)
-                if sample.errors:
-                    self.problems.add(f"{name}: {sample.first_error}")
-        return samples
+        return alternate(self.bench, cases, rounds, self.problems)
 
     # -- the parts
 
@@ -199,6 +190,19 @@ class ShardingBench:
                 cases[name] = partial(queue.run, seconds, target.processes)
                 cases[name]()  # starts the workers and warms up Node's JIT compiler
             return self._alternate(cases, min(self.rounds, JOB_ROUNDS_MAX))
+
+
+def alternate(bench: Bench, cases: Mapping[Any, Case], rounds: int, problems: set[str]) -> Samples:
+    """Runs each case once per round, in reverse order in every second round. Adds error replies to `problems`."""
+    samples: Samples = {name: [] for name in cases}
+    for number in range(1, rounds + 1):
+        for name in list(cases)[:: 1 if number % 2 else -1]:
+            bench.progress(f"round {number}: {name}")
+            sample = cases[name]()
+            samples[name].append(sample)
+            if sample.errors:
+                problems.add(f"{name}: {sample.first_error}")
+    return samples
 
 
 def choose_parts(only: str, against: Path | None) -> list[str]:

@@ -4,9 +4,16 @@ from contextlib import redirect_stdout
 from typing import Annotated, Literal
 
 from cyclopts import Parameter
-from cyclopts.types import NonNegativeInt, PositiveFloat, PositiveInt, ResolvedExistingDirectory, ResolvedPath
+from cyclopts.types import (
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt,
+    ResolvedExistingDirectory,
+    ResolvedPath,
+)
 
-from tests.bench import application_report, machine, ordering, queues, request_table, requests
+from tests.bench import application_report, machine, ordering, queues, request_table, requests, shard_links
 from tests.bench.applications import (
     COMPARED_PROFILES,
     PROFILE_WORKLOADS,
@@ -19,9 +26,11 @@ from tests.bench.cli.common import (
     BUILD,
     ProfileName,
     app,
+    choose,
     parse_numbers,
     prepared,
     print_tables,
+    require_checkout,
     require_compiled_driver,
     scratch,
 )
@@ -235,6 +244,46 @@ def measure_sharding(
     with prepared(Load("", pipeline=1, seconds=seconds, keyspace=10_000)) as (base, facts):
         require_compiled_driver(base)
         bench, printed = ShardingBench(base, rounds, against, tools), []
+        try:
+            for table in bench.tables(parts):
+                printed.append(table)  # the tables before a failure are kept
+        except (PeerError, ServerError, DriverError) as error:
+            bench.problems.add(f"the benchmark stopped: {error}")
+    return print_tables(printed, facts, bench.problems)
+
+
+@app.command(name="shard-links")
+def measure_shard_links(
+    *,
+    only: str = ",".join(shard_links.PARTS),
+    delay_ms: NonNegativeFloat = 1.0,
+    rounds: PositiveInt = 3,
+    seconds: PositiveFloat = 0.7,
+    code: ResolvedExistingDirectory = REPOSITORY,
+    tools: ResolvedPath = BUILD / "bench-tools",
+) -> int:
+    """Compare one shard with three on delayed links, with leaders apart and with default placement: about 3 minutes.
+
+    Parameters
+    ----------
+    only
+        Names of workloads, separated by commas.
+    delay_ms
+        Delay of each direction of the links between the nodes.
+    rounds
+        Number of alternating measurements; the medians are printed.
+    seconds
+        Duration of each run.
+    code
+        Directory with the version of respkv to measure.
+    tools
+        Directory into which .ci/bench has installed the job queue libraries.
+    """
+    parts = choose("workload", only, shard_links.PARTS)
+    require_checkout("--code", code)
+    with prepared(Load("", pipeline=1, seconds=seconds, keyspace=10_000)) as (base, facts):
+        require_compiled_driver(base)
+        bench, printed = shard_links.ShardLinksBench(base, rounds, delay_ms, code, tools), []
         try:
             for table in bench.tables(parts):
                 printed.append(table)  # the tables before a failure are kept
