@@ -101,6 +101,16 @@ class _Order:
             else:
                 self.target = word
 
+    @property
+    def has_weights(self) -> bool:
+        """Whether the order depends on other keys."""
+        return self.sorts and self.by is not None
+
+    @property
+    def limits_gets(self) -> bool:
+        """Whether LIMIT may leave out elements for which GET would read other keys."""
+        return (self.offset > 0 or self.count >= 0) and any(b"*" in pattern for pattern in self.gets)
+
     def limit_range(self, length: int) -> tuple[int, int]:
         """Returns the half-open range that LIMIT selects from `length` elements."""
         start = min(max(self.offset, 0), length)
@@ -227,12 +237,39 @@ def _split_pattern(pattern: bytes) -> tuple[bytes, bytes, bytes] | None:
 
 
 def indirect_keys(db: Db, args: Sequence[bytes]) -> list[bytes]:
-    """Returns the keys that the BY and GET patterns of a SORT derive from its elements. Raises RespError."""
+    """Returns the keys that a SORT may read through its BY and GET patterns, without reading any of them.
+
+    If the order depends on such keys, that includes the GET keys of elements outside LIMIT. Raises RespError.
+    """
     order = _Order(args, may_store=args[0].lower() == b"sort")
+    if order.limits_gets and not order.has_weights:
+        return selected_keys(db, args)
     value = db.any_collection(args[1])
     elements = _slice(db, value, 0, len(value)) if isinstance(value, ListValue | SetValue | SortedSetValue) else []
-    patterns = filter(None, map(_split_pattern, [order.by or b"", *order.gets]))
-    keys = (before + element + after for before, after, _ in patterns for element in elements)
+    return _keys_of_patterns([order.by or b"", *order.gets], elements)
+
+
+def selected_keys(db: Db, args: Sequence[bytes]) -> list[bytes]:
+    """Returns the keys that the GET patterns of a valid SORT derive from the elements within its LIMIT."""
+    order = _Order(args, may_store=True)
+    try:
+        return _keys_of_patterns(order.gets, _elements(db, args[1], order))
+    except RespError:  # the command will fail in the same way, before it reads them
+        return []
+
+
+def weighing_part(spec: Spec, args: Sequence[bytes]) -> list[bytes] | None:
+    """Returns a SORT with only the BY option of `args`, if the keys for BY decide which keys for GET it reads.
+
+    Otherwise returns None. Raises RespError.
+    """
+    order = _Order(args, may_store=spec.is_write)
+    return [args[0], args[1], b"BY", order.by] if order.by and order.has_weights and order.limits_gets else None
+
+
+def _keys_of_patterns(patterns: list[bytes], elements: list[bytes]) -> list[bytes]:
+    parts = filter(None, map(_split_pattern, patterns))
+    keys = (before + element + after for before, after, _ in parts for element in elements)
     return [key for key in dict.fromkeys(keys) if len(key) <= KEY_BYTES_MAX and not key.startswith(RESERVED)]
 
 

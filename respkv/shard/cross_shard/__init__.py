@@ -30,7 +30,10 @@ that has arrived.
 | `transaction` | executes one transaction: sends each command to the shards that own its keys  |
 | `ownership`   | finds the shards that a command uses                                          |
 | `commands`    | implements the commands whose keys are on several shards                      |
+| `sources`     | chooses the shard that executes such a command, and copies its keys there     |
+| `shards`      | the interface through which those two modules reach the shards                |
 | `steps`       | the internal operations that those commands execute on a single shard         |
+| `copies`      | measures, exports and temporarily stores keys for another shard               |
 | `coordinator` | begins and ends rounds, and tracks which shards can take part                 |
 | `round`       | one round on the coordinator: its requests, responses and timeouts            |
 | `pacer`       | delays the next round until the previous one is settled, for larger batches   |

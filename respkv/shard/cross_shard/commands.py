@@ -1,7 +1,7 @@
 """Implements the commands whose keys are on several shards, in terms of commands on single shards.
 
 A command that moves or pops elements becomes a few single-key commands, so its collections are not copied. Any other
-command runs unchanged on the shard of its destination key, with temporary copies of its other keys.
+command runs unchanged on one shard, with copies of its other keys (see `sources`).
 
 A command must return the same errors as when all its keys are on one shard. Arguments are therefore validated by
 executing the command, or a part of it, on a shard on which it can have no effect.
@@ -10,14 +10,12 @@ executing the command, or a part of it, on a shard on which it can have no effec
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Protocol
+from typing import Final
 
 from respkv import errors
-from respkv.commands.access import keys_and_access
 from respkv.commands.containers.lists import is_left
 from respkv.commands.core.args import database
 from respkv.commands.core.table import Spec
-from respkv.commands.keys.sort import indirect_key_option
 from respkv.commands.keys.transfer import check_swappable
 from respkv.commands.streams.streams import read_reply, reading_of
 from respkv.commands.waiting import with_streams
@@ -25,49 +23,17 @@ from respkv.keyspace.suspension import in_chunks
 from respkv.keyspace.values import LIST, SET
 from respkv.reply import OK, PairMap, Reply, RespError
 from respkv.scripting import Ended
+from respkv.shard.cross_shard import sources
 from respkv.shard.cross_shard.round import Deferred
+from respkv.shard.cross_shard.shards import Shards, by_shard, reply_of, submit_for
 from respkv.shard.cross_shard.steps import (
     CheckGroupRead,
     CheckJsonMset,
-    Copy,
-    CopyOut,
     Drop,
     DropIndex,
-    IndirectKeys,
     Types,
-    WithCopies,
-    check_copied,
     step_args,
 )
-
-
-class Shards(Protocol):
-    """Executes the single-shard commands into which one cross-shard command is split, in the client's database."""
-
-    def shard_of(self, key: bytes) -> int: ...
-
-    def submit(self, shard: int, args: list[bytes]) -> Deferred:
-        """Executes `args` on `shard`, now or later, after the commands submitted to that shard before."""
-
-    def fan_out(self, spec: Spec, args: list[bytes]) -> Deferred:
-        """Executes a command with independent per-shard parts, such as MSET or DBSIZE, and merges their replies."""
-
-    def in_database(self, number: int) -> Shards:
-        """Returns the same interface for another database."""
-
-    @property
-    def owning(self) -> Sequence[int]:
-        """The shards that own slots."""
-
-    @property
-    def copied_bytes_max(self) -> int:
-        """The limit on the values that the command may copy from other shards."""
-
-    def wait(self) -> None:
-        """Waits until every submitted command has its reply."""
-
-    def check(self) -> None:
-        """Lets the event loop run if the command has used up its time slice."""
 
 
 def execute(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
@@ -78,76 +44,25 @@ def execute(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]
         _drop_partial_indexes(shards)
     if spec.fan_out is not None:
         return shards.fan_out(spec, args)
-    return _with_copies(shards, spec, args, keys)
-
-
-def _on(shards: Shards, key: bytes, args: list[bytes]) -> Deferred:
-    return shards.submit(shards.shard_of(key), args)
-
-
-def _checked(deferred: Deferred) -> Any:
-    """Returns the reply to a submitted command, after `Shards.wait`. Raises it if it is an error."""
-    reply = deferred()
-    if isinstance(reply, RespError):
-        raise reply
-    return reply
-
-
-def _by_shard(shards: Shards, keys: Iterable[bytes]) -> dict[int, list[bytes]]:
-    found: dict[int, list[bytes]] = {}
-    for chunk in in_chunks(dict.fromkeys(keys), shards.check):
-        for key in chunk:
-            found.setdefault(shards.shard_of(key), []).append(key)
-    return found
+    return sources.with_copies(shards, spec, args, keys)
 
 
 def _types(shards: Shards, keys: Iterable[bytes]) -> dict[bytes, int]:
     """Returns each key's type code (such as `LIST`), or 0 if it is absent. Also waits for all submitted commands."""
-    asked = [(own, shards.submit(shard, step_args(Types(own)))) for shard, own in _by_shard(shards, keys).items()]
+    asked = [(own, shards.submit(shard, step_args(Types(own)))) for shard, own in by_shard(shards, keys).items()]
     shards.wait()
-    return {key: kind for own, reply in asked for key, kind in zip(own, _checked(reply), strict=True)}
+    return {key: kind for own, reply in asked for key, kind in zip(own, reply_of(reply), strict=True)}
 
 
-# -- commands that run with copies of their source keys
-
-
-def _with_copies(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
-    """Executes a command on the shard of the key that it writes, or else of its first key.
-
-    Those of `keys` that belong to other shards are copied to that shard for the duration of the command.
-    """
-    destinations = [args[at] for at, access in keys_and_access(spec, args) if access[0] != "RO"]
-    home = shards.shard_of(destinations[-1] if destinations else keys[0])
-    sources = _by_shard(shards, keys)
-    copied = [shards.submit(shard, step_args(CopyOut(own))) for shard, own in sources.items() if shard != home]
-    shards.wait()
-    copies = [(key, payload, at_ms) for reply in copied for key, payload, at_ms in _checked(reply)]
-    check_copied(sum(len(payload) for _, payload, _ in copies), shards.copied_bytes_max)
-    return _execute_on(shards, home, args, keys, copies)
-
-
-def _execute_on(shards: Shards, home: int, args: list[bytes], keys: Sequence[bytes], copies: list[Copy]) -> Deferred:
-    """Executes a command on the shard `home`, where its `keys` of other shards are absent unless they have a copy."""
-    copied = {key for key, _, _ in copies}
-    others = _by_shard(shards, (key for key in keys if key not in copied))
-    absent = [key for shard, own in others.items() if shard != home for key in own]
-    return shards.submit(home, step_args(WithCopies(copies, absent), args))
+# -- commands that rename a key
 
 
 def _rename(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
-    renamed = _with_copies(shards, spec, args, keys)
+    renamed = sources.with_copies(shards, spec, args, keys)
     shards.wait()
     if renamed() in (OK, 1):
-        _on(shards, keys[0], step_args(Drop(keys[0])))
+        submit_for(shards, keys[0], step_args(Drop(keys[0])))
     return renamed
-
-
-def _sort(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
-    if indirect_key_option(spec, args) is None:
-        return _with_copies(shards, spec, args, keys)
-    derived = _on(shards, keys[0], step_args(IndirectKeys(args)))
-    shards.wait()
-    return _with_copies(shards, spec, args, [*keys, *_checked(derived)])
 
 
 # -- commands that move or pop elements
@@ -160,7 +75,7 @@ def _pop_first(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[by
     """
     types = _types(shards, keys)
     key = next(filter(types.get, keys), keys[0])
-    return _execute_on(shards, shards.shard_of(key), args, keys, [])
+    return sources.execute_on(shards, shards.shard_of(key), args, keys, [])
 
 
 def _check_move(shards: Shards, args: list[bytes], keys: Sequence[bytes], kind: int) -> Deferred | None:
@@ -168,9 +83,9 @@ def _check_move(shards: Shards, args: list[bytes], keys: Sequence[bytes], kind: 
 
     Returns the command's reply if the source key is absent, or None if the move should proceed.
     """
-    without_source = _execute_on(shards, shards.shard_of(keys[1]), args, keys, [])
+    without_source = sources.execute_on(shards, shards.shard_of(keys[1]), args, keys, [])
     types = _types(shards, keys)
-    _checked(without_source)
+    reply_of(without_source)
     if not types[keys[0]]:
         return without_source
     if not set(types.values()) <= {0, kind}:
@@ -182,20 +97,20 @@ def _move_item(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[byt
     if (nothing := _check_move(shards, args, keys, LIST)) is not None:
         return nothing
     from_left, to_left = (False, True) if spec.name.endswith("rpoplpush") else map(is_left, args[3:5])
-    popped = _on(shards, keys[0], [b"LPOP" if from_left else b"RPOP", keys[0]])
+    popped = submit_for(shards, keys[0], [b"LPOP" if from_left else b"RPOP", keys[0]])
     shards.wait()
-    pushed = _on(shards, keys[1], [b"LPUSH" if to_left else b"RPUSH", keys[1], _checked(popped)])
+    pushed = submit_for(shards, keys[1], [b"LPUSH" if to_left else b"RPUSH", keys[1], reply_of(popped)])
     return lambda: _unless_failed(pushed, popped())
 
 
 def _move_member(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
     if (nothing := _check_move(shards, args, keys, SET)) is not None:
         return nothing
-    removed = _on(shards, keys[0], [b"SREM", keys[0], args[3]])
+    removed = submit_for(shards, keys[0], [b"SREM", keys[0], args[3]])
     shards.wait()
-    if not _checked(removed):
+    if not reply_of(removed):
         return removed
-    added = _on(shards, keys[1], [b"SADD", keys[1], args[3]])
+    added = submit_for(shards, keys[1], [b"SADD", keys[1], args[3]])
     return lambda: _unless_failed(added, 1)
 
 
@@ -222,7 +137,7 @@ def _set_all(
         types = _types(shards, pairs[::2])
         for key, value in rows:
             if bool(types[key]) != must_exist:
-                return _on(shards, key, command_for([key, value]))
+                return submit_for(shards, key, command_for([key, value]))
     own: dict[int, list[bytes]] = {}
     for key, value in rows:
         own.setdefault(shards.shard_of(key), []).extend((key, value))
@@ -265,7 +180,7 @@ def _json_mset(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[by
     checks = [shards.submit(shard, step_args(CheckJsonMset(part))) for shard, part in parts.items()]
     shards.wait()
     for check in checks:
-        _checked(check)
+        reply_of(check)
     return shards.fan_out(spec, args)
 
 
@@ -275,7 +190,7 @@ def _swapdb(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes
     sizes = [[each.submit(shard, [b"DBSIZE"]) for each in databases] for shard in shards.owning]
     shards.wait()
     for own in sizes if len(databases) > 1 else ():
-        check_swappable(sum(map(_checked, own)))
+        check_swappable(sum(map(reply_of, own)))
     return shards.fan_out(spec, args)
 
 
@@ -286,7 +201,7 @@ def _drop_partial_indexes(shards: Shards) -> None:
     """
     listed = [shards.submit(shard, [b"FT._LIST"]) for shard in shards.owning]
     shards.wait()
-    names = [set(_checked(each).items) for each in listed]
+    names = [set(reply_of(each).items) for each in listed]
     complete = set.intersection(*names)
     for shard, own in zip(shards.owning, names, strict=True):
         for name in sorted(own - complete):
@@ -300,11 +215,11 @@ def _read_streams(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence
     """Executes XREAD or XREADGROUP per stream. No consumer group advances unless all streams are valid."""
     reads = split_stream_read(args)
     if spec.is_write:
-        checks = [_on(shards, key, step_args(CheckGroupRead(read))) for key, read in reads]
+        checks = [submit_for(shards, key, step_args(CheckGroupRead(read))) for key, read in reads]
         shards.wait()
         for check in checks:
-            _checked(check)
-    parts = [_on(shards, key, read) for key, read in reads]
+            reply_of(check)
+    parts = [submit_for(shards, key, read) for key, read in reads]
     return lambda: join_stream_reads([part() for part in parts])
 
 
@@ -322,7 +237,9 @@ def join_stream_reads(replies: list[Reply]) -> Reply:
 
 _COMMANDS: Final[dict[str, Callable[[Shards, Spec, list[bytes], Sequence[bytes]], Deferred]]] = {
     **dict.fromkeys(("rename", "renamenx"), _rename),
-    **dict.fromkeys(("sort", "sort_ro"), _sort),
+    **dict.fromkeys(("sort", "sort_ro"), sources.sort),
+    **dict.fromkeys(("sinter", "sintercard", "sdiff", "zinter", "zintercard", "zdiff"), sources.at_largest_source),
+    **dict.fromkeys(sources.STORE_EVENTS.keys() - {"sort"}, sources.at_largest_source),
     **dict.fromkeys(("lmpop", "blmpop", "blpop", "brpop", "zmpop", "bzmpop", "bzpopmin", "bzpopmax"), _pop_first),
     **dict.fromkeys(("lmove", "blmove", "rpoplpush", "brpoplpush"), _move_item),
     **dict.fromkeys(("xread", "xreadgroup"), _read_streams),

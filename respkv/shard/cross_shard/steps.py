@@ -1,8 +1,7 @@
 """*Command steps*: the internal operations that a cross-shard command executes on a single shard.
 
 A step is sent to its shard as the argument list that `step_args` builds. The keys in a step belong to the database in
-which it executes. A *key copy* is a temporary duplicate of another shard's key. It exists on this shard only while one
-command runs, so that the command needs no cross-shard implementation of its own.
+which it executes.
 
 A step that *counts no lookups* leaves `keyspace_hits` and `keyspace_misses` unchanged.
 """
@@ -11,37 +10,40 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import filterfalse
 from typing import Final
 
 import msgspec
 
 from respkv import errors
 from respkv.commands.core.context import VALUE_BYTES_MAX
+from respkv.commands.core.results import store
+from respkv.commands.core.table import resolve
 from respkv.commands.documents.writes import plan_mset
-from respkv.commands.keys.sort import indirect_keys
-from respkv.commands.keys.transfer import payload_of, store_value
+from respkv.commands.keys.sort import indirect_keys, selected_keys
+from respkv.commands.keys.transfer import payload_of
 from respkv.commands.streams.stream_groups import check_group_read
 from respkv.commands.streams.stream_ids import format_id
 from respkv.commands.streams.streams import read_from, reading_of
 from respkv.keyspace import rdb
-from respkv.keyspace.db import NO_EXPIRY, Db
+from respkv.keyspace.collections.data_types import VALUES
+from respkv.keyspace.collections.sets import SetValue
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import MISS
 from respkv.keyspace.suspension import map_in_chunks
-from respkv.keyspace.values import STRING
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import SCALARS, Meter
 from respkv.scripting import Ended
 from respkv.search import catalog
+from respkv.shard.cross_shard.copies import Copy, check_copied, copy_if_small, copy_out, existing, unobserved
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
 from respkv.shard.protocol.cross_shard import STEP_OP
-from respkv.shard.protocol.operations import can_read, keys_of
+from respkv.shard.protocol.operations import can_read, keys_of, lookup_keys
 from respkv.shard.protocol.runs import command_of, sent_by
 from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
 from respkv.shard.state.cross_shard_hooks import LocalShard
 
 _MANY_KEYS_BYTES: Final = 32 << 10  # a smaller request is not examined by `names_many_keys`
-
-Copy = tuple[bytes, bytes, int]
-"""A key, its DUMP payload, and its expiry in Unix milliseconds or `NO_EXPIRY`."""
 
 
 class _Step(msgspec.Struct, array_like=True, tag=True, gc=False):
@@ -70,6 +72,52 @@ class WithCopies(_Step):
     absent: list[bytes]
 
 
+class CopyIfSmall(_Step):
+    """Works like `CopyOut`, but if the values exceed `bytes_max`, replies with their estimated size."""
+
+    keys: list[bytes]
+    bytes_max: int
+
+
+class ComputeResult(_Step):
+    """Executes `command` as `WithCopies` does, but leaves no effect. `destination` is among the copies or absent keys.
+
+    Replies with the command's reply, and with the `payload` and `missed` for a `StoreResult`. The command is not
+    appended to the step, because it adds no data to this shard, and so must run even if its disk is full.
+    """
+
+    copies: list[Copy]
+    absent: list[bytes]
+    command: list[bytes]
+    destination: bytes
+
+
+class StoreResult(_Step):
+    """Applies a `ComputeResult` of the command that `step_args` appended. Replies with null or an error.
+
+    Attributes:
+        event: the keyspace event for storing the result. If it is None, the command has failed and nothing changes.
+        payload: the DUMP payload of the result, or None if that is empty.
+        missed: the keys that get a `keymiss` event.
+    """
+
+    destination: bytes
+    event: bytes | None
+    payload: bytes | None
+    missed: list[bytes]
+
+
+class SelectedKeys(_Step):
+    """Replies with the keys that the GET patterns of the SORT `command` refer to within its LIMIT.
+
+    `copies` and `absent` are as in `WithCopies`, and cover the keys that BY refers to. It counts no lookups.
+    """
+
+    copies: list[Copy]
+    absent: list[bytes]
+    command: list[bytes]
+
+
 class Drop(_Step):
     """Deletes a key without a keyspace event, after it has been renamed to a key of another shard."""
 
@@ -83,7 +131,7 @@ class DropIndex(_Step):
 
 
 class IndirectKeys(_Step):
-    """Replies with the keys that the BY and GET patterns of the SORT `command` refer to. It counts no lookups."""
+    """Replies with the keys that the SORT `command` may read through its BY and GET patterns. It counts no lookups."""
 
     command: list[bytes]
 
@@ -129,10 +177,10 @@ class EndRead(_Step):
 
 NodeStep = TakeSnapshot | SplitEffects | SendEffects
 """The steps that need more of the node than the shard's data."""
+_CopyStep = CopyOut | WithCopies | CopyIfSmall | ComputeResult | StoreResult | SelectedKeys
 Step = (
     Types
-    | CopyOut
-    | WithCopies
+    | _CopyStep
     | Drop
     | DropIndex
     | IndirectKeys
@@ -142,14 +190,23 @@ Step = (
     | EndRead
     | NodeStep
 )
-_READING_STEPS: Final = (Types, CopyOut, IndirectKeys, CheckGroupRead, CheckJsonMset, StreamStart)
+_READING_STEPS: Final = (
+    Types,
+    CopyOut,
+    CopyIfSmall,
+    IndirectKeys,
+    SelectedKeys,
+    CheckGroupRead,
+    CheckJsonMset,
+    StreamStart,
+)
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final[Callable[[bytes], Step]] = msgspec.msgpack.Decoder(Step).decode
 
 
 def step_args(step: Step, command: Sequence[bytes] = ()) -> list[bytes]:
-    """Builds the operation that executes `step`. `command` is the command for a `WithCopies` step to execute."""
+    """Builds the operation that executes `step`. `command` is that of a `WithCopies` or `StoreResult` step."""
     return [STEP_OP, _encode(step), *command]
 
 
@@ -160,6 +217,8 @@ def step_of(args: list[bytes]) -> Step:
 
 END_READ: Final = step_args(EndRead())
 END_READ_SINCE_PROTOCOL: Final = 3
+RESULTS_SINCE_PROTOCOL: Final = 4
+"""The protocol revision that `CopyIfSmall`, `ComputeResult`, `StoreResult` and `SelectedKeys` need."""
 
 
 def only_reads(command: list[bytes]) -> bool:
@@ -177,10 +236,11 @@ def names_many_keys(commands: list[list[bytes]], size: int) -> bool:
     for command in commands if size >= _MANY_KEYS_BYTES else ():
         args = command_of(command)[1]
         match step_of(args) if args[0] == STEP_OP else None:
-            case CopyOut(keys) | Types(keys) if len(keys) >= CHUNK_ARGUMENTS:
+            case CopyOut(keys) | CopyIfSmall(keys) | Types(keys) if len(keys) >= CHUNK_ARGUMENTS:
                 return True
-            case WithCopies(copies, absent) if len(copies) + len(absent) >= CHUNK_ARGUMENTS:
-                return True
+            case WithCopies(copies, absent) | ComputeResult(copies, absent) | SelectedKeys(copies, absent):
+                if len(copies) + len(absent) >= CHUNK_ARGUMENTS:
+                    return True
     return False
 
 
@@ -197,7 +257,7 @@ def metered(reply: Reply, meter: Meter) -> Reply:
 
 
 def note_use(db: Db, args: list[bytes], reply: Reply = None) -> None:
-    """Counts the command or step `args` as a use of its keys for LRU and LFU eviction.
+    """Counts the command or step `args`, which has got `reply`, as a use of its keys for LRU and LFU eviction.
 
     For LFU that waits until it is applied, because an aborted round is executed again.
     """
@@ -205,15 +265,25 @@ def note_use(db: Db, args: list[bytes], reply: Reply = None) -> None:
         return
     number, command = command_of(args)
     if command[0] == STEP_OP:
-        step, command = step_of(command), command[2:]
-        if isinstance(step, CopyOut):
-            command = [b"TOUCH", *step.keys]
+        command = _use_of(step_of(command), command[2:], reply)
     if command:
         keys = keys_of(sent_by(number, b"", command), accessed=True)
         if db.usage.lfu:
             db.when_applied(partial(db.usage.note_all, keys))
         else:
             db.usage.note_all(keys)
+
+
+def _use_of(step: Step, appended: list[bytes], reply: Reply) -> list[bytes]:
+    """Returns a command that uses the keys that `step` has used, or an empty list."""
+    match step:
+        case CopyOut(keys) | CopyIfSmall(keys):
+            return [b"TOUCH", *keys] if keys and not isinstance(reply, int) else []  # a later step uses large ones
+        case ComputeResult():
+            return step.command
+        case StoreResult():
+            return [b"TOUCH", step.destination]
+    return appended
 
 
 def run_step(local: LocalShard, db: Db, args: list[bytes], run_on_node: Callable[[NodeStep], Reply]) -> Reply:
@@ -225,10 +295,6 @@ def run_step(local: LocalShard, db: Db, args: list[bytes], run_on_node: Callable
         match step := step_of(args):
             case Types():
                 return map_in_chunks(db.type_of, step.keys, db.suspender.check)
-            case CopyOut():
-                return _copy_out(db, step.keys)
-            case WithCopies():
-                return _with_copies(local, db, step, args[2:])
             case Drop():
                 return int(db.delete(step.key))
             case DropIndex():
@@ -246,57 +312,53 @@ def run_step(local: LocalShard, db: Db, args: list[bytes], run_on_node: Callable
                 return format_id(read_from(db, step.key, step.entry_id))
             case EndRead():
                 return None
-            case _:
+            case TakeSnapshot() | SplitEffects() | SendEffects():
                 return run_on_node(step)
+            case _:
+                return _run_copy_step(local, db, step, args[2:])
     except RespError as error:
         return error.with_traceback(None)
 
 
-def check_copied(size: int, bytes_max: int) -> None:
-    """Raises `Ended` if the `size` bytes that a command copies from other shards exceed `bytes_max`."""
-    if size > bytes_max:
-        raise Ended(errors.copy_too_large(bytes_max))
+def _run_copy_step(local: LocalShard, db: Db, step: _CopyStep, appended: list[bytes]) -> Reply:
+    match step:
+        case CopyOut():
+            return copy_out(db, step.keys)
+        case WithCopies():
+            with existing(db, step.copies, step.absent):
+                return local.run(sent_by(db.number, b"", appended))
+        case CopyIfSmall():
+            return copy_if_small(db, step.keys, step.bytes_max)
+        case ComputeResult():
+            return _compute_result(local, db, step)
+        case StoreResult():
+            _store_result(local, db, step)
+            return None
+        case SelectedKeys():
+            with existing(db, step.copies, step.absent):
+                return list(selected_keys(db, step.command))
 
 
-def _copy_out(db: Db, keys: list[bytes]) -> list[Reply]:
-    copies: list[Reply] = []
-    size, bytes_max = 0, db.tunables.cross_shard_copy_bytes_max
-    for key in keys:
-        db.suspender.check()
-        if not db.exists(key):
-            continue
-        if db.type_of(key) == STRING:
-            check_copied(size + (db.string_length(key) or 0), bytes_max)
-        elif (value := db.any_collection(key)) is not None and value.is_larger_than(bytes_max - size):
-            check_copied(bytes_max + 1, bytes_max)
-        payload, at_ms = payload_of(db, key), db.expire_at_ms(key)
-        if payload is not None:  # otherwise all fields of the hash have expired
-            size += len(payload)
-            copies.append([key, payload, NO_EXPIRY if at_ms == NO_EXPIRY else at_ms - db.ahead_ms])
-    return copies
+def _compute_result(local: LocalShard, db: Db, step: ComputeResult) -> Reply:
+    with existing(db, step.copies, step.absent), unobserved(db):
+        missed: list[Reply] = [*filterfalse(db.exists, lookup_keys(resolve(step.command), step.command))]
+        reply = local.run(sent_by(db.number, b"", step.command))
+        if isinstance(reply, RespError):
+            return [reply, None, []]
+        payload = payload_of(db, step.destination)
+    check_copied(len(payload or b""), db.tunables.cross_shard_copy_bytes_max)
+    return [reply, payload, missed]
 
 
-def _with_copies(local: LocalShard, db: Db, step: WithCopies, command: list[bytes]) -> Reply:
-    """Executes `command` while the step's copies exist. They cause no keyspace events."""
-    root = local.db
-    with root.masking(map_in_chunks(db.stored, [*step.absent, *(copy[0] for copy in step.copies)], db.suspender.check)):
-        observer, root.observer = root.observer, None
-        try:
-            for copy in step.copies:
-                db.suspender.check()
-                _store_copy(db, *copy)
-        finally:
-            root.observer = observer
-        return local.run(sent_by(db.number, b"", command))
-
-
-def _store_copy(db: Db, key: bytes, payload: bytes, at_ms: int) -> None:
-    """Creates the copy `key` from its DUMP payload and its expiry `at_ms`, a Unix time.
-
-    A key or hash field that had not expired on its own shard does not expire here, even if the shards' clocks differ.
-    """
-    value = rdb.load(payload, VALUE_BYTES_MAX, check=db.suspender.check, before_parsing=db.before_parsing)
-    earliest_ms = db.now_ms - db.ahead_ms + 1
-    expiries = {field: max(field_ms, earliest_ms) for field, field_ms in value.expiries.items()}
-    expire_at_ms = NO_EXPIRY if at_ms == NO_EXPIRY else max(at_ms, earliest_ms) + db.ahead_ms
-    store_value(db, key, value._replace(expiries=expiries), expire_at_ms)
+def _store_result(local: LocalShard, db: Db, step: StoreResult) -> None:
+    if local.db.is_full:
+        raise errors.batch_too_large(db.tunables.entry_written_bytes_max)
+    if step.event is None:
+        return
+    for key in step.missed:
+        db.notify(MISS, b"keymiss", key)
+    if step.payload is None:
+        store(db, SetValue, step.event, step.destination, ())  # without items, the type does not matter
+    else:
+        value = rdb.load(step.payload, VALUE_BYTES_MAX, check=db.suspender.check)
+        store(db, VALUES[value.type], step.event, step.destination, value.content)

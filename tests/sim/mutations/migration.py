@@ -11,7 +11,7 @@ from respkv.keyspace.system import CLUSTER_MAP
 from respkv.keyspace.view import ReadView
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.node.journal_sync import JournalSync
-from respkv.shard.cross_shard import commands
+from respkv.shard.cross_shard import sources
 from respkv.shard.cross_shard.exclusive import ExclusiveRound
 from respkv.shard.cross_shard.participant import Participant
 from respkv.shard.cross_shard.steps import WithCopies
@@ -92,12 +92,12 @@ def missing_parts_ignored(replace: Replace) -> None:
 
 @mutation("a cross-shard command finds the hidden keys that it names")
 def hidden_keys_not_masked(replace: Replace) -> None:
-    replace(commands, "WithCopies", lambda copies, _absent: WithCopies(copies, []))
+    replace(sources, "WithCopies", lambda copies, _absent: WithCopies(copies, []))
 
 
 @mutation("a cross-shard command reads the hidden copy of an absent source key")
 def absent_sources_not_masked(replace: Replace) -> None:
-    @wrap(replace, commands, "_execute_on")
+    @wrap(replace, sources, "execute_on")
     def execute_on(
         original: Any, shards: Any, home: int, args: list[bytes], keys: Sequence[bytes], copies: list[Any]
     ) -> Any:
