@@ -48,7 +48,12 @@ AT_FAILOVER = {
 
 # Celery counts a chord's results with scripts. If one fails, it reports only the class of the error.
 SCRIPT_LOST = re.compile(r"the leader was lost while it was handling this script|^ChordError: .*ClusterDownError")
-TRANSFER_EVENTS = ("leadership_returned", "leadership_follows_clients", "coordinator_cannot_reach_shard")
+TRANSFER_EVENTS = (
+    "leadership_returned",
+    "leadership_follows_clients",
+    "leadership_follows_transactions",
+    "coordinator_cannot_reach_shard",
+)
 LEADERSHIP_EVENT = re.compile(rf"\b(leader_elected|leader_lost|{'|'.join(TRANSFER_EVENTS)}) .*\bshard=(\d+)")
 
 

@@ -34,6 +34,11 @@ class RoundPacer:
         """Whether an exclusive round has reserved shard 0."""
         return self._exclusive.is_active
 
+    @property
+    def holds_shard(self) -> bool:
+        """A round holds shard 0 only during its execution."""
+        return False
+
     def on_committed(self, shards: Iterable[int]) -> None:
         """Starts the delay, if another transaction is waiting. `shards` took part in the round that has committed."""
         home = self._home

@@ -20,6 +20,10 @@ class RoundParticipant(Protocol):
     def is_active(self) -> bool:
         """Whether a cross-shard transaction has reserved the shard, or is waiting to do so."""
 
+    @property
+    def holds_shard(self) -> bool:
+        """Whether a leadership transfer could abort a transaction, even while no execution is suspended."""
+
     def advance(self) -> bool:
         """Advances the shard's two-phase commit, if any. Returns whether it blocks the proposal of other writes."""
 

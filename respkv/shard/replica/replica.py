@@ -100,7 +100,7 @@ class Replica:
         self._build_maintenance(context, hooks, machine)
         self._attach(context, hooks, machine)
         self._build_recovery(context, hooks)
-        self._build_membership(context, epoch, invitation)
+        self._build_membership(context, hooks, epoch, invitation)
         self.installer = self._make_installer(context)
         self._start()
 
@@ -189,7 +189,9 @@ class Replica:
             on_error=self.space.on_error,
         )
 
-    def _build_membership(self, context: ReplicaContext, epoch: int, invitation: Invitation | None) -> None:
+    def _build_membership(
+        self, context: ReplicaContext, hooks: ServerHooks, epoch: int, invitation: Invitation | None
+    ) -> None:
         self.membership = Membership(
             self.group,
             self.voter_recovery,
@@ -201,7 +203,13 @@ class Replica:
         )
         self.membership.follow(self.shard.replicas, epoch)
         self.transfers = LeaderTransfers(
-            self.shard, self.group, self.handle, self.leader_role.execution, self.repair, self.membership
+            self.shard,
+            self.group,
+            self.handle,
+            self.leader_role.execution,
+            hooks.participant,
+            self.repair,
+            self.membership,
         )
         if invitation is not None:
             self.voter_recovery.on_invitation(invitation)

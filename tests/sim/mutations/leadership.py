@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from respkv.server.limits import cluster_facts
+from respkv.shard.cross_shard.participant import Participant
 from respkv.shard.replica import leader_transfer
 from respkv.shard.replica.leader_placement import Placement
 from respkv.shard.replica.leader_transfer import LeaderTransfers
@@ -80,3 +81,8 @@ def cut_off_coordinator_stays(replace: Replace) -> None:
 @mutation("a returning node leads before cluster clients have reconnected")
 def returning_node_leads_at_once(replace: Replace) -> None:
     replace(cluster_facts, "RETURNING_MAX_S", 0.0)
+
+
+@mutation("leader placement transfers a shard that a round holds")
+def placement_interrupts_a_round(replace: Replace) -> None:
+    replace(Participant, "holds_shard", False)

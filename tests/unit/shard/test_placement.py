@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import dropwhile
+
 import pytest
 
+from respkv.cluster.topology import Shard
+from respkv.shard.pipeline.round_load import RoundLoad
 from respkv.shard.replica.leader_placement import BOUNCE_BACKOFFS, Placement
 from respkv.tunables import DEFAULT_TUNABLES
 
@@ -15,10 +19,25 @@ LASTING_S = int(DEFAULT_TUNABLES.placement_lasting_s)
 class Leader:
     """A leader that samples its command counts every second."""
 
-    def __init__(self, node: str, transferred_by: str | None = None, cluster_clients: int = 0) -> None:
+    def __init__(self, node: str, transferred_by: str | None = None, cluster_clients: int = 0, shard: int = 1) -> None:
+        self.rounds = RoundLoad(DEFAULT_TUNABLES)
         self.now, self.cluster_clients = 100.0, cluster_clients
-        self.placement = Placement(node, ("a", "b", "c"), DEFAULT_TUNABLES)
+        self.placement = Placement(node, Shard(shard, (), ("a", "b", "c")), self.rounds, DEFAULT_TUNABLES)
         self.placement.begin(transferred_by, self.now)
+
+    def call(self, coordinator: str, count: int, *, is_first: bool = False) -> None:
+        """Receives `count` requests of rounds."""
+        for _ in range(count):
+            self.rounds.add(coordinator, is_first)
+        self.rounds.update(self.now, may_gather=True)
+
+    def serve_scripts(self, coordinator: str, calls: int, *, every_s: int = 1, runs: int = 90, **rates: int) -> set:
+        """Receives a script's `calls` periodically, beside `rates`. Returns all targets since the first change."""
+        targets = []
+        for _ in range(runs):
+            self.call(coordinator, calls)
+            targets += [self.sample(1, **rates) for _ in range(every_s)]
+        return set(dropwhile(targets[0].__eq__, targets)) or {targets[0]}
 
     def sample(self, seconds: int, **rates: int) -> str:
         """Takes samples of `rates` (commands per second by node) and returns the target node."""
@@ -133,3 +152,78 @@ def test_each_consecutive_bounce_doubles_the_backoff_up_to_a_limit() -> None:
     assert backoff_after_transfer(leader, BOUNCE_BACKOFFS * BACKOFF_S) == 1
     assert backoff_after_transfer(leader, 2, returned_by="c") == 0
     assert backoff_after_transfer(leader, 2) == 2
+
+
+SPREAD = {"a": 1000, "b": 1000, "c": 1000}
+
+
+@pytest.mark.parametrize(
+    ("coordinator", "calls", "rates", "target"),
+    [
+        pytest.param("b", 100, {}, "b", id="a queue"),
+        pytest.param("b", 5, {}, "a", id="few"),
+        pytest.param("b", 100, SPREAD, "a", id="outweighed by other commands"),
+        pytest.param("b", 200, SPREAD, "b", id="outweighing them"),
+        pytest.param("b", 200, {"a": 4000}, "a", id="outweighed by cluster clients"),
+        pytest.param("b", 100, {"b": 4000, "a": 1500}, "b", id="the coordinator's own clients do not count against it"),
+        pytest.param("b", 100, {"c": 3000}, "c", id="outweighed by the clients of one node"),
+        pytest.param("b", 100, {"c": 600}, "b", id="outweighing those"),
+        pytest.param("d", 200, {}, "a", id="from a node without a replica"),
+        pytest.param("d", 200, {"c": 600}, "c", id="the same, beside clients"),
+    ],
+)
+def test_leadership_moves_to_the_coordinator_if_its_scripts_outweigh_other_commands(coordinator, calls, rates, target):
+    leader = Leader("a")
+    leader.serve_scripts(coordinator, calls, **rates)
+    assert leader.serve_scripts(coordinator, calls, **rates) == {target}
+
+
+@pytest.mark.parametrize(("rounds", "commands", "target"), [(60, 100, "b"), (20, 0, "a"), (60, 1000, "a")])
+def test_a_round_with_one_request_counts_for_less(rounds: int, commands: int, target: str) -> None:
+    leader = Leader("a")
+    for _ in range(150):
+        leader.call("b", rounds, is_first=True)
+        leader.sample(1, a=commands)
+    assert leader.placement.target == target
+
+
+def test_one_large_script_attracts_no_leader() -> None:
+    assert Leader("a").serve_scripts("b", 100_000, every_s=300, runs=1) == {"a"}
+
+
+@pytest.mark.parametrize("calls", [200, 500, 1500, 10_000, 100_000])
+@pytest.mark.parametrize("every_s", [5, 15, 30, 60, 120, 300])
+def test_a_periodic_script_moves_leadership_at_most_once(calls: int, every_s: int) -> None:
+    leader = Leader("a")
+    targets = leader.serve_scripts("b", calls, every_s=every_s, runs=12)
+    assert len(targets) == 1
+    assert targets == {"b"} or calls / every_s < 30 or every_s > 60
+    leader.placement = Placement("b", Shard(1, (), ("a", "b", "c")), leader.rounds, DEFAULT_TUNABLES)
+    leader.placement.begin("a", leader.now)
+    assert targets == {"a"} or leader.serve_scripts("b", calls, every_s=every_s, runs=3) == {"b"}
+
+
+def test_the_coordinator_keeps_a_shard_whose_other_commands_have_become_faster() -> None:
+    leader = Leader("b")
+    leader.call("b", 100 * LASTING_S)
+    assert leader.serve_scripts("b", 100, a=4000) == {"b"}
+    assert leader.serve_scripts("b", 100, a=6000) == {"a"}
+
+
+def test_leadership_returns_within_three_minutes_after_the_heaviest_scripts() -> None:
+    leader = Leader("b")
+    assert leader.serve_scripts("b", 20_000, runs=10) == {"b"}
+    assert [leader.sample(LASTING_S), leader.sample(150)] == ["b", "a"]
+
+
+def test_a_gathered_leader_follows_a_new_coordinator_at_once() -> None:
+    gathered, apart = Leader("b"), Leader("a")
+    for leader in gathered, apart:
+        leader.serve_scripts("b", 100, runs=10)
+    assert [leader.serve_scripts("c", 100, runs=1) for leader in (gathered, apart)] == [{"c"}, {"a"}]
+
+
+def test_scripts_keep_shard_0_where_it_is_unless_its_clients_are_elsewhere() -> None:
+    leader = Leader("b", shard=0)
+    assert leader.serve_scripts("b", 400, c=100) == {"b"}
+    assert leader.serve_scripts("b", 400, c=BUSY_PER_S) == {"c"}

@@ -303,8 +303,9 @@ class _Submission:
                 cause = unavailable_cause(reply) if isinstance(reply, RespError) else None
                 if cause is None:
                     return reply
-                if not is_retried and route.now() >= deadline:  # the time has gone into executing it
-                    deadline = route.now() + self._coordinator.timeout_s
+                timeout_s = self._coordinator.timeout_s
+                if not is_retried and route.now() >= deadline - timeout_s / 2:  # the time has gone into executing it
+                    deadline = route.now() + timeout_s
                 is_retried = True
             if route.now() + RETRY_S >= deadline:
                 return errors.cluster_down(cause or "a shard of this transaction is unavailable")

@@ -1,0 +1,158 @@
+"""The leaders of the shards that rounds often hold gather on the coordinator's node, and spread again afterwards."""
+
+from __future__ import annotations
+
+import pytest
+
+from respkv.cluster.map import NEWEST_VERSION
+from respkv.peers.messages import Greeting
+from respkv.tunables import Tunables
+from tests.scenarios.faults.load import Client, Round, running
+from tests.sim.cluster import Sim
+from tests.sim.faults.degraded import degrade
+from tests.sim.mutations import finds
+
+QUICK = Tunables(placement_lasting_s=2, placement_backoff_s=2, placement_tenure_min_s=1)
+COUNT = "local n for i = 1, ARGV[1] do for k = 2, #ARGV do n = redis.call('INCR', ARGV[k]) end end return n"
+
+
+class Scripting(Client):
+    """Increments a counter on each shard `calls` times in each script. No script may fail."""
+
+    calls = 30
+
+    def round(self) -> Round:
+        keys = [self._sim.keys_of_shard(shard, prefix=self.name)[0] for shard in range(3)]
+        replies = yield [("EVAL", COUNT, 0, self.calls, *keys)]
+        assert replies == [(self.acks + 1) * self.calls]
+        self.acks += 1
+
+
+class Transacting(Client):
+    def round(self) -> Round:
+        keys = [self._sim.keys_of_shard(shard, prefix=self.name)[0] for shard in range(3)]
+        replies = yield [("MULTI",), *(("INCR", key) for key in keys), ("EXEC",)]
+        assert replies[-1] == [self.acks + 1] * 3
+        self.acks += 1
+
+
+class Reading(Client):
+    """Sends 100 single-key commands to each shard in a round."""
+
+    def round(self) -> Round:
+        yield [("GET", self._sim.keys_of_shard(shard)[0]) for shard in range(3)] * 100
+        self.acks += 1
+
+
+def moves(sim: Sim) -> list[tuple[int, str]]:
+    events = ("leadership_follows_transactions", "leadership_follows_clients", "leadership_returned")
+    return sorted((each["shard"], each["to"]) for event in events for each in sim.events(event))
+
+
+def aborts(sim: Sim) -> int:
+    return sum(int(sim.info(name)["cross_shard_aborts"]) for name in sim.running)
+
+
+def test_leaders_gather_under_scripts_and_spread_when_they_end():
+    with Sim(shards=3, tunables=QUICK) as sim:
+        with running(sim, [Scripting(sim, name, name) for name in "bc"], acks=1):
+            sim.wait_for_leaders("aaa")
+            sim.run(10)
+            assert (moves(sim), len(sim.events("leadership_follows_transactions"))) == ([(1, "a"), (2, "a")], 2)
+            assert int(sim.info("a")["cross_shard_direct_calls"]) > 0
+        sim.wait_for_leaders("abc")
+
+
+@pytest.mark.slow
+def test_a_script_every_15_seconds_gathers_the_leaders_with_the_default_settings():
+    with Sim(shards=3) as sim:
+        leaders, keys = [], [sim.keys_of_shard(shard)[0] for shard in range(3)]
+        for run in range(1, 8):
+            assert sim.client("b").eval(COUNT, 0, 500, *keys) == 500 * run
+            sim.run(15)
+            leaders.append(sim.leaders)
+        assert (leaders[1], leaders[3:], moves(sim), aborts(sim)) == ("abc", ["aaa"] * 4, [(1, "a"), (2, "a")], 0)
+        sim.run(90)
+        assert sim.leaders == "abc"
+
+
+@finds("placement_interrupts_a_round")
+def test_a_leader_moves_between_two_rounds_even_if_they_follow_each_other_closely():
+    with Sim(shards=3, tunables=QUICK) as sim, running(sim, [Transacting(sim, "a", "t")], acks=1) as (client,):
+        client.burst(float("inf"))
+        for name in "abc":
+            sim.slow_disk(name, 0.004)  # so that the shards are prepared most of the time
+        sim.wait_for_leaders("aaa")
+        assert sim.events("outcome_requested") == []  # no new leader has found an intent
+        assert aborts(sim) <= 2  # the round that begins during a transfer
+
+
+@pytest.mark.slow
+def test_single_key_commands_with_an_occasional_script_keep_the_leaders_apart():
+    with Sim(shards=3, tunables=QUICK) as sim:
+        script = Scripting(sim, "a", "s")
+        script.calls = 10
+        with running(sim, [script, *(Reading(sim, name, f"{name}{n}") for name in "abc" for n in range(2))], acks=1):
+            sim.run(12)
+            assert moves(sim) == []
+            assert sim.handle("b", 1).round_load.per_s(sim.handle("b").clock.now()) > QUICK.placement_busy_per_s
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("obstacle", ["option", "released node"])
+def test_leaders_stay_apart(obstacle):
+    with Sim(shards=3, tunables=QUICK, follow_clients=obstacle != "option") as sim:
+        if obstacle == "released node":
+            sim["a"].greeting = Greeting(NEWEST_VERSION, protocol=3)
+            sim.reconnect("a", "bc")
+            sim.run(2)
+        with running(sim, [Scripting(sim, "a", "s")], acks=1):
+            sim.run(10)
+        assert (sim.leaders, moves(sim)) == ("abc", [])
+
+
+@pytest.mark.slow
+def test_gathered_leaders_move_with_shard_0_once():
+    with Sim(shards=3, tunables=QUICK) as sim, running(sim, [Scripting(sim, "a", name) for name in "st"], acks=1):
+        sim.wait_for_leaders("aaa")
+        sim.run(3)
+        sim.transfer(0, "c")
+        sim.wait_for_leaders("ccc")
+        sim.run(15)
+        assert moves(sim) == [(1, "a"), (1, "c"), (2, "a"), (2, "c")]
+
+
+@pytest.mark.slow
+def test_all_leaders_settle_on_the_node_of_the_clients():
+    with Sim(shards=3, tunables=QUICK) as sim:
+        with running(sim, [Scripting(sim, "b", "s"), *(Reading(sim, "b", str(n)) for n in range(8))], acks=1):
+            sim.wait_for_leaders("bbb")
+            before = moves(sim)
+            sim.run(10)
+            assert moves(sim) == before
+
+
+@pytest.mark.slow
+def test_leaders_gather_elsewhere_while_the_preferred_coordinator_is_degraded():
+    with Sim(shards=3, tunables=QUICK) as sim:
+        degrade(sim["a"])
+        sim.run_until(lambda: sim.leader(0) != "a", "shard 0 has left the node")
+        with running(sim, [Scripting(sim, "b", name) for name in "st"], acks=1):
+            sim.wait_for_leaders(sim.leader(0) * 3)
+            before = moves(sim)
+            sim.run(15)
+            assert moves(sim) == before
+
+
+@pytest.mark.slow
+def test_a_transaction_that_is_aborted_just_before_its_deadline_is_resubmitted():
+    with Sim(shards=3, tunables=Tunables(placement_tenure_min_s=float("inf"))) as sim:
+        keys, timeout_s = [sim.keys_of_shard(shard)[0] for shard in (1, 2)], sim.handle("a").timeout_s
+        began_at = sim.world.now
+        sim.client("a").eval(COUNT, 0, 50, *keys)
+        calls = int(50 * 1.2 * timeout_s / (sim.world.now - began_at))
+        client = sim.send("a", ["EVAL", COUNT, 0, calls, *keys])
+        sim.run(timeout_s - 0.01)
+        sim.kill("b")
+        assert client.socket.wait(5 * timeout_s)
+        assert client.reply() == 50 + calls
