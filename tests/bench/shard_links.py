@@ -37,6 +37,7 @@ SETTLE_S = 3.5
 WARM_UP_S = 0.3
 TRANSFER_S = 10.0
 SINGLE_KEY_CLIENTS = 16  # per node
+PIPELINES = (1, 32)  # with small batches, the leaders' work is a small part of the nodes' CPU time
 SHORT_DELAYS = Tunables(
     placement_sample_every_s=0.5, placement_lasting_s=0.5, placement_backoff_s=0.5, placement_tenure_min_s=0.5
 )
@@ -223,20 +224,22 @@ class ShardLinksBench:
     def _single_key(self, apart: Target) -> str:
         with self._started(SHARDS, LONG_BACKOFF, **peers.FIXED_LEADERS) as together:
             self._move_leaders_to_first_node(together)
-            cases = {
-                name: partial(self._load_all_nodes, each) for name, each in (("apart", apart), ("together", together))
-            }
-            samples = alternate(self.bench, cases, self.rounds, self.problems)
+            rows = [self._single_key_row(apart, together, pipeline) for pipeline in PIPELINES]
             if not _are_together(together):
                 self.problems.add("the leaders did not stay together under the single-key load")
-        ours, theirs = samples["together"], samples["apart"]
-        row = ["`INCR`", _rate(theirs), _rate(ours), format_spread(ratios(ours, theirs, "rps"))]
-        row += [f"{1e6 / median(sample.server_cpu_us for sample in own):,.0f}" for own in (theirs, ours)]
-        row += [format_spread(ratios(theirs, ours, "server_cpu_us"))]
         columns = ["Apart, ops/s", "Together, ops/s", "Ratio (quartiles)"]
         columns += ["Apart, capacity", "Together, capacity", "Ratio (quartiles)"]
         title = f"The leaders of three shards, with {SINGLE_KEY_CLIENTS} clients on each node"
-        return markdown(title, ["Command", *columns], [row])
+        return markdown(title, ["Command", "Pipeline", *columns], rows)
+
+    def _single_key_row(self, apart: Target, together: Target, pipeline: int) -> list[str]:
+        targets = {"apart": apart, "together": together}
+        cases = {name: partial(self._load_all_nodes, target, pipeline) for name, target in targets.items()}
+        samples = alternate(self.bench, cases, self.rounds, self.problems)
+        ours, theirs = samples["together"], samples["apart"]
+        row = ["`INCR`", str(pipeline), _rate(theirs), _rate(ours), format_spread(ratios(ours, theirs, "rps"))]
+        row += [f"{1e6 / median(sample.server_cpu_us for sample in own):,.0f}" for own in (theirs, ours)]
+        return [*row, format_spread(ratios(theirs, ours, "server_cpu_us"))]
 
     def _move_leaders_to_first_node(self, target: Target) -> None:
         for port in set(target.leader_ports) - {target.port}:
@@ -247,12 +250,12 @@ class ShardLinksBench:
                 raise PeerError(f"FAILOVER did not move the leaders to n1 within {TRANSFER_S:.0f} s")
             time.sleep(POLL_S)
 
-    def _load_all_nodes(self, target: Target) -> Sample:
+    def _load_all_nodes(self, target: Target, pipeline: int) -> Sample:
         """Returns the total rate, and as `server_cpu_us` the busiest node's CPU time per command."""
 
         def send(node: int) -> Sample:
             load = replace(self.bench.load, command=COMMANDS["incr"], connections=SINGLE_KEY_CLIENTS, seed=node + 1)
-            return self.bench.driver.run(target.port + node, load)
+            return self.bench.driver.run(target.port + node, replace(load, pipeline=pipeline))
 
         before = [cpu_seconds([pid]) for pid in target.processes]
         with ThreadPoolExecutor(peers.NODES) as pool:
