@@ -249,13 +249,14 @@ def _disk_freed(world: World, rng: random.Random) -> None:
 
 
 def _corrupt_record(world: World, rng: random.Random) -> None:
-    """Corrupts a live record on disk."""
+    """Corrupts a live record on disk, unless a new shard has no other voter yet, so that nothing could repair it."""
     node = world.bad_disk
     if not node.replicas:
         return
-    cask = rng.choice(list(node.replicas.values())).engine
+    replica = rng.choice(list(node.replicas.values()))
+    cask = replica.engine
     places = [place for bucket in cask.buckets for place in bucket.values()]
-    if places and not cask.closed:
+    if places and not cask.closed and not replica.store.is_only_replica:
         location = rng.choice(links(rng.choice(places)))
         file = cask.numbered[location >> NUMBER_SHIFT]
         assert file is not None
