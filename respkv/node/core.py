@@ -308,6 +308,7 @@ class NodeCore:
                 wake=partial(self.scheduler.wake, shard.id),
                 wake_reads=self.scheduler.wake_reads,
                 peer_version=peers.version_of,
+                peer_protocol=lambda peer: self.server.messenger.protocol_of(peer),  # noqa: PLW0108 - no server yet
                 peer_knows=peers.knows,
                 backlog=NodeBacklog(
                     peers, is_draining=lambda: self.server.gate.is_closed, is_paused=lambda: self.server.pause.active

@@ -51,6 +51,7 @@ def lone_handle(shard, node, *, send, clock, wake=_ignore, tunables=DEFAULT_TUNA
         wake=wake,
         wake_reads=lambda handle: handle.wake(),
         peer_version=lambda _peer: FIRST_VERSION,
+        peer_protocol=lambda _peer: 0,
         peer_knows=lambda _peer, message_type: Greeting().knows(message_type),
         backlog=Backlog(),
         budget=Budget(clock),

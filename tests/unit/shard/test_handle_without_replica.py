@@ -114,8 +114,7 @@ def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request(outside:
 
 
 def test_a_read_is_not_answered_before_one_that_is_retried(outside: NonReplica) -> None:
-    first = Client()
-    reads = [first, *(Client(behind=first) for _ in range(3))]
+    reads = [Client() for _ in range(4)]
     for number, read in enumerate(reads[:2]):
         outside.handle.read(read, 0, [b"READ", b"%d" % number])
     outside.handle.pump()
