@@ -21,6 +21,7 @@ from respkv.admin.overview import (
     find_lost_keys,
     find_mismatches,
     find_warnings,
+    node_order,
 )
 from respkv.cluster.map import FIRST_VERSION
 from respkv.control.status import ChangeStatus, ClusterStatus, ShardStatus
@@ -173,6 +174,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
         backup: None if no node that responded has a report from an archiver.
         down_since: the members that neither responded nor are connected to one that did, each with the earliest Unix
             time since which a responding node has had no connection to it.
+        notes: explanations of the leader placement, which is working as intended.
     """
 
     healthy: bool
@@ -182,6 +184,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeSummary, ...]
     down_since: dict[str, int]
     shards: tuple[ShardSummary, ...]
+    notes: tuple[str, ...]
     warnings: tuple[str, ...]
 
 
@@ -235,7 +238,8 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
     lagging = _catch_up_warnings(shards)
     warnings = wrong_data + outages + shortages + lagging + _search_warnings(nodes) + links
     warnings += _backup_warnings(backup) + _certificate_warnings(nodes) + _tls_reload_warnings(nodes)
-    warnings += settings + idle + zones + _time_warnings(shards)
+    notes, round_trips = _describe_gathering(nodes, shards, leaders.get(0))
+    warnings += settings + idle + zones + round_trips + _time_warnings(shards)
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
         healthy=serves and not wrong_data and not isolated and not lagging,
@@ -245,6 +249,7 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
         nodes=described,
         down_since=down_since,
         shards=shards,
+        notes=tuple(notes),
         warnings=tuple(warnings),
     )
 
@@ -617,6 +622,61 @@ def _zone_warnings(status: ClusterStatus) -> list[str]:
         " spread them with `respkv shard move`"
     )
     return [warning]
+
+
+def _describe_gathering(
+    nodes: Sequence[NodeStatus], shards: Sequence[ShardSummary], coordinator: str | None
+) -> tuple[list[str], list[str]]:
+    """Returns the notes and the warnings about the shards that the rounds of the node `coordinator` often use.
+
+    Leaders that stay apart are reported only for scripts, because other transactions need few round trips.
+    """
+    info = next((node.info for node in nodes if node.node == coordinator), {})
+    busy = {int(number) for number in info.get("cross_shard_busy", "").split("+") if number}
+    has_scripts = 0 in busy  # only the calls of scripts count for shard 0
+    fixed = [node.node for node in nodes if node.info.get("follow_clients") == "0"]
+    gathered, pending, without_replica, disabled = [], [], [], []
+    for shard in shards:
+        if shard.shard not in busy - {0} or shard.leader is None or not shard.target:
+            continue
+        if shard.leader == coordinator:
+            if coordinator != shard.target[0] and coordinator not in fixed:
+                gathered.append(shard.shard)
+        elif not has_scripts:
+            continue
+        elif coordinator not in shard.target:
+            without_replica.append(shard.shard)
+        elif coordinator in fixed or shard.leader in fixed:
+            disabled.append(shard.shard)
+        else:
+            pending.append(shard.shard)
+
+    def slow(numbers: Sequence[int]) -> str:
+        return f"scripts on {coordinator} wait for a round trip at each call to {_shards(numbers)}"
+
+    tags = "give each script's keys one hash tag (in a library, a prefix such as {app})"
+    notes, warnings = [], []
+    if gathered:
+        notes.append(
+            f"{coordinator} leads {_shards(gathered)} together with shard 0, because that speeds up the current"
+            " cross-shard transactions and scripts; the leaders spread again after those end"
+        )
+    if pending:
+        notes.append(
+            f"{slow(pending)}; leadership moves to {coordinator} if they recur and outweigh the other commands:"
+            f" if it does not, {tags}, or use one shard"
+        )
+    if without_replica:
+        # A shard's only replica would take all its load along, which is no better than having one shard.
+        is_replicated = all(len(each.target or ()) > 1 for each in shards if each.shard in without_replica)
+        move = f" move a replica to {coordinator} with `respkv shard move`," if is_replicated else ""
+        warnings.append(f"{slow(without_replica)}, of which it has no replica: {tags},{move} or use one shard")
+    if disabled:
+        warnings.append(
+            f"{slow(disabled)}, because cluster-follow-clients is off on {', '.join(sorted(fixed, key=node_order))}:"
+            f" turn it on, {tags}, or use one shard"
+        )
+    return notes, warnings
 
 
 def _shards(numbers: Sequence[int]) -> str:

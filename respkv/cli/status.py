@@ -90,6 +90,8 @@ def _show(nodes: list[NodeStatus], summary: Summary) -> None:
         say(f"backup: {summary.backup.description}")
     if change is not None:
         say(f"running `{change.title}`: {change.progress}")
+    for note in summary.notes:
+        say(f"note: {note}")
     for warning in summary.warnings:
         say(f"warning: {warning}")
 

@@ -178,7 +178,7 @@ def _table(title: str, *columns: str) -> Table:
 
 
 def _notices(now: dict[str, Any]) -> list[Text]:
-    """Returns the lines above the tables: releases, the cluster version, the backup, any change, errors, warnings."""
+    """Returns the lines above the tables: versions, the backup, any change, errors, notes and warnings."""
     lines = [cell(line, "dim") for line in describe_releases((node["node"], node["release"]) for node in now["nodes"])]
     if cluster := now["cluster"]:
         version = describe_cluster(cluster["version"], is_upgrade_due=cluster["upgrade_due"])
@@ -191,6 +191,7 @@ def _notices(now: dict[str, Any]) -> list[Text]:
         if problem := node["error"] or node["not_ready"]:
             lines.append(cell(message(f"{node['node']}: {problem}"), "red"))
     lines += [cell(f"{name}: {describe_downtime(since)}", "red") for name, since in now["down_since"].items()]
+    lines += [cell(message(f"note: {note}")) for note in now["notes"]]
     return lines + [cell(message(f"warning: {warning}"), "yellow") for warning in now["warnings"]]
 
 

@@ -117,6 +117,7 @@ def respkv(sources: MetricSources) -> Fields:
         "read_mode": config.read_mode,
         "strict_standalone": int(config.strict_standalone),
         "ordered_pipelines": int(config.ordered_pipelines),
+        "follow_clients": int(config.follow_clients),
         "redis_version_option": config.redis_version,
         "journal_bytes": sources.journal.file_bytes,
         "journal_sequence": sources.journal.sequence,
@@ -135,9 +136,21 @@ def respkv(sources: MetricSources) -> Fields:
         **sources.overload.info_fields(),
         **cold_read_fields(sources.fetch_pool, sum(sources.lookups)),
         **cross_shard_fields(sources.cross_shard, sources.stats.commands),
+        "cross_shard_busy": "+".join(map(str, _busy_shards(sources))),
         **MIGRATION_COUNTERS.info_fields(sources.migration),
         **_comparison_fields(sources.verifier.reports),
     }
+
+
+def _busy_shards(sources: MetricSources) -> list[int]:
+    """Returns the shards that the rounds of this node, as the coordinator, use enough to attract their leaders."""
+    handles = (sources.handles[shard.id] for shard in sources.router.topology.live_shards)
+    return [
+        handle.shard
+        for handle in handles
+        if handle.round_load.coordinator == sources.node
+        and handle.round_load.per_s(handle.clock.now()) >= handle.tunables.placement_busy_per_s
+    ]
 
 
 def _comparison_fields(reports: dict[int, ComparisonReport]) -> Fields:
