@@ -369,7 +369,7 @@ class Config:
         True,
         "cluster-follow-clients",
         yes_no,
-        "Move a shard's leader to the node that receives nearly all of its commands.",
+        "Move a shard's leader to the node that receives most of its commands or runs its cross-shard transactions.",
         live=True,
     )
     engine: str = option(

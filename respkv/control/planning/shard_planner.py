@@ -42,8 +42,9 @@ from respkv.printable import counted
 
 ADD_TITLE = "shard add --id {}"
 _SLOWER = (
-    "with more than one shard, multi-key commands, transactions and scripts become slower, and much slower if their"
-    " keys are on different shards; hash tags keep related keys on one shard"
+    "with more than one shard, multi-key commands, transactions and scripts become slower; if they often span shards,"
+    " the leaders gather on one node and share its core, and where they cannot, as with more nodes than replicas or"
+    " with --processes, such scripts become much slower; hash tags keep related keys on one shard"
 )
 _UNORDERED = (
     "a pipeline's commands on different shards may take effect in another order, unless each node has"

@@ -104,6 +104,7 @@ def test_a_cluster_grows_to_the_slot_table_of_one_founded_with_as_many_shards() 
     assert cluster.map.topology.slots == Topology.build([node(1)], 4, 1).slots
     assert plans[0].lines == ("create shard 1 on n2, n1, n3", "move 8192 slots from shard 0 to shard 1")
     assert ["become slower" in " ".join(plan.warnings) for plan in plans] == [True, False, False]
+    assert "the leaders gather on one node" in plans[0].warnings[0]
 
 
 def test_only_the_second_shard_warns_of_the_order_of_pipelines() -> None:
