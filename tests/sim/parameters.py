@@ -87,7 +87,8 @@ ORDER_FROM = 1_100_000_000  # the first seed that checks a connection's order
 OVERLOAD_FROM = 1_200_000_000  # the first seed in which commands take time
 READ_BURSTS_FROM = 1_300_000_000  # the first seed that may have simultaneous MGETs
 STABLE_LEADER_FROM = 1_400_000_000  # the first seed in which only a follower's links fail
-ALL_FEATURES_FROM = 1_500_000_000  # the first seed after the families
+BANKS_FROM = 1_500_000_000  # the first seed in which scripts move money between shards
+ALL_FEATURES_FROM = 1_600_000_000  # the first seed after the families
 
 
 class Feature(NamedTuple):
@@ -141,6 +142,11 @@ FEATURES = {
     "pairs": Feature(0.4),  # of the seeds with overload
     "read bursts": Feature(0.5, shared_from=READ_BURSTS_FROM),  # of the seeds with strings across shards
     "stable leader": Feature(0.04, _family(STABLE_LEADER_FROM)),
+    "banks": Feature(0.5, _family(BANKS_FROM)),  # of the cross-shard seeds
+    "gathered leaders": Feature(0.6, shared_from=BANKS_FROM),  # likewise
+    "no following": Feature(0.2, shared_from=BANKS_FROM),  # likewise
+    "slow scripts": Feature(0.6, shared_from=BANKS_FROM),  # likewise
+    "script faults": Feature(0.7, shared_from=BANKS_FROM),  # likewise
 }
 
 
@@ -228,6 +234,9 @@ class Parameters:
     kinds: tuple[str, ...] = ("string", "string", "counter", "append", "group")
     burst_kinds: tuple[str, ...] = ()  # the kinds whose keys `tests.sim.workloads.read_bursts` reads
     cross_shard: bool = False  # clients start at cluster version 2, where commands are atomic across shards
+    gathers_leaders: bool = False  # leaders are moved to the coordinator's node (`tests.sim.faults.script_faults`)
+    slows_scripts: bool = False  # their calls take time, and use up the participants' time slices
+    script_fault_s: float = 0.0  # the mean time between two faults in the middle of a script; 0 for none
     migrates: bool = False  # slots may move, so their ownership is checked
     part_rows: int = 4  # records per part of a migration
     staging_s: float = 0.0  # the minimum duration of a migration's copy, as if its slots held much more data
@@ -379,6 +388,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
     else:
         parameters = _with_other_families(_with_variations(parameters, seed), seed)
         parameters = _with_read_bursts(_with_overload(_with_client_tasks(parameters, seed), seed), seed)
+        parameters = _with_cross_shard_scripts(parameters, seed)
     return _with_stable_leader(parameters) if parameters.leader_stays else parameters
 
 
@@ -411,11 +421,14 @@ def _with_variations(parameters: Parameters, seed: int) -> Parameters:
 
 
 def _with_other_families(parameters: Parameters, seed: int) -> Parameters:
-    # Other families would leave the seeds of these two few requests.
+    # Other families would leave the seeds of these few requests.
     if seed in FEATURES["client tasks"].family:
         return parameters
     if seed in FEATURES["overload"].family:
         return replace(_with_more_kinds(parameters, seed), step_s=1.0)
+    if seed in FEATURES["banks"].family:
+        parameters = _with_migrations(_with_cross_shard_workload(parameters, seed), seed)
+        return _with_cold_reads(_with_rocksdb(parameters, seed), seed)
     return _with_slow_links(_with_cold_reads(_with_rocksdb(_with_families(parameters, seed), seed), seed), seed)
 
 
@@ -477,7 +490,7 @@ def _with_changes(parameters: Parameters, seed: int) -> Parameters:
 
 def _with_cross_shard_workload(parameters: Parameters, seed: int) -> Parameters:
     """Replaces the workload with `workloads.cross_shard_workload`, and adds faults aimed at the steps of a round."""
-    if not has(seed, "cross-shard"):
+    if not (has(seed, "cross-shard") or seed in FEATURES["banks"].family):
         return parameters
     rng = random.Random(f"cross-shard {seed}")
     kinds = rng.sample(("string", "string", "counter", "expiring", "hash", "list", "list"), rng.choice((1, 2, 4)))
@@ -678,6 +691,23 @@ def _with_read_bursts(parameters: Parameters, seed: int) -> Parameters:
         return parameters
     strings = ("cross-shard string", "cross-shard expiring", "cross-shard counter")
     return replace(parameters, burst_kinds=tuple(kind for kind in strings if kind in parameters.kinds))
+
+
+def _with_cross_shard_scripts(parameters: Parameters, seed: int) -> Parameters:
+    """Adds banks, and the conditions for direct calls. Unless a feature interferes, placement gathers the leaders."""
+    if not parameters.cross_shard:
+        return parameters
+    if has(seed, "banks"):  # a script needs all its shards, so the cluster must be available more often
+        faults = parameters.faults
+        faults = faults | {name: faults[name] + sum(faults.values()) / 2 for name in ("heal", "start")}
+        parameters = replace(parameters, kinds=parameters.kinds + ("bank",) * len(parameters.kinds), faults=faults)
+    return replace(
+        parameters,
+        gathers_leaders=has(seed, "gathered leaders"),
+        options=parameters.options | ({"follow_clients": False} if has(seed, "no following") else {}),
+        slows_scripts=has(seed, "slow scripts"),
+        script_fault_s=parameters.step_s if has(seed, "script faults") else 0.0,
+    )
 
 
 def _with_large_cluster(parameters: Parameters) -> Parameters:

@@ -174,8 +174,15 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
 
     def call(self: Script, words: list[bytes]) -> Any:
         """Suspends scripts at their calls instead of in Lua's hook, whose checks depend on the real clock."""
+        if self.host.other_shards is None:
+            check_script(self)
+            return call_command(self, words)
+        world.script_call(world.current, self)
         check_script(self)
-        return call_command(self, words)
+        stats = world.current.server.cross_shard.stats
+        before, reply = stats.direct_calls, call_command(self, words)
+        world.checks[Check.DIRECT_CALLS] += stats.direct_calls - before
+        return reply
 
     check_script, call_command = Script.check, Script.call
 

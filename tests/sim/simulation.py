@@ -16,6 +16,7 @@ from tests.sim.faults.cold_faults import CALM_S, ColdFaults
 from tests.sim.faults.corrupt_blocks import FILLERS
 from tests.sim.faults.legacy_journals import write_legacy_journals
 from tests.sim.faults.random_faults import inject_fault
+from tests.sim.faults.script_faults import ScriptFaults
 from tests.sim.faults.spools import SpoolFaults
 from tests.sim.faults.timeline import FaultSampler
 from tests.sim.parameters import choose
@@ -148,6 +149,7 @@ def _await_newest_version(world: World) -> None:
 
 def _inject_faults(world: World, operator: Operator) -> None:
     parameters, rng = world.parameters, random.Random(world.seed + 1)
+    ScriptFaults(world).start()
     if parameters.has_cold_reads:
         world.run(CALM_S)
     if parameters.corrupts:

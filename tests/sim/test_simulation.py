@@ -24,6 +24,7 @@ from tests.sim.loop import Worker
 from tests.sim.mutations.planting import MUTATIONS
 from tests.sim.parameters import (
     ALL_FEATURES_FROM,
+    BANKS_FROM,
     CHANGES_FROM,
     COLD_FROM,
     COMBINED_FROM,
@@ -124,6 +125,14 @@ FAMILIES = {
     ),
     "read bursts": (READ_BURSTS_FROM + 224, 1, ("read group",)),
     "stable leader": (STABLE_LEADER_FROM + 2, 4, (Check.LEADER_STAYS,)),
+    "banks": (
+        BANKS_FROM,
+        12,
+        (
+            *(Check.DIRECT_CALLS, Check.CONSERVATION, "transfer during a script", "script killed"),
+            *("fault after script call", "cold read", "migration_copied"),
+        ),
+    ),
 }
 
 
@@ -172,6 +181,7 @@ def test_seed_0_stands_for_new_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_new_seeds_combine_the_families_on_both_engines() -> None:
     chosen = [choose(10**15 + offset) for offset in range(1000)]
     families = ("requests", "cross_shard", "migrates", "degrades", "fills_disks", "has_cold_reads", "cost_s")
+    families += ("gathers_leaders",)
     pairs = [*combinations((*families, "corrupts"), 2), *product(families, ["keeps_link_cut"])]
     for pair in (*pairs, ("corrupts", "loses_copies"), ("mistakes", "requests"), *product(families, ["tasks"])):
         engines = {bool(each.rocksdb_nodes) for each in chosen if all(getattr(each, field) for field in pair)}

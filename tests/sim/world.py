@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
+from respkv.shard.state.script_calls import Script
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.excuses import Excuses
 from tests.sim.checks.invariants import UNIX_S, Broken, InvariantChecker
@@ -64,6 +65,7 @@ class World:
         cluster_map: the newest map that any node has adopted.
         change_step: called with the node and the kind of each step of a membership change, as the step is taken.
         round_step, migration_step: the same for each step of a cross-shard round, and of a slot migration.
+        script_call: called before each call of a script that the coordinator executes, except in a scenario.
         delays_handover: set by a scenario, so that no source reports that it is ready for its handover.
         logs: the nodes' log events, each with its `event`, its `level` and the node that it occurred `on`.
         slot_tables: by pipeline, the slot tables that its node may have used to route it.
@@ -91,6 +93,7 @@ class World:
         self.change_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
         self.round_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
         self.migration_step: Callable[[SimNode, str], None] = lambda _node, _kind: None
+        self.script_call: Callable[[SimNode, Script], None] = lambda _node, _script: None
         self.delays_handover = False
         self._copy_began_at = 0.0
         self.slot_tables: dict[object, list[tuple[int, ...]]] = {}

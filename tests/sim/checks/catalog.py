@@ -1,7 +1,7 @@
 """The names of the checks, and the seeds that can run each.
 
 A check *runs*, and is counted in `World.checks`, when it has something to judge: the check of `WATCH` does not run in
-a seed without a watched transaction.
+a seed without a watched transaction. `DIRECT_CALLS` counts the direct calls, whose results the history checks.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ class Check(StrEnum):
     WATCH = "watched keys"
     LIST_ELEMENTS = "list elements"
     LINEARIZABILITY = "linearizability"
+    CONSERVATION = "money is conserved"
+    DIRECT_CALLS = "direct calls"
     MESSAGE_ORDER = "order of messages"
     NOTIFICATION_ORDER = "order of notifications"
     INVALIDATION_ORDER = "order of invalidations"
@@ -98,6 +100,8 @@ _NEEDS: dict[Check, Callable[[Parameters], object]] = {
     Check.EXPIRY: _has_kind("expiring", "cross-shard expiring"),
     Check.WATCH: lambda each: "transaction" in each.kinds or each.cross_shard,
     Check.LIST_ELEMENTS: _has_kind("list", "cross-shard list"),
+    Check.CONSERVATION: _has_kind("bank"),
+    Check.DIRECT_CALLS: lambda each: each.gathers_leaders and "bank" in each.kinds,
     Check.MESSAGE_ORDER: _has_task("subscriber"),
     Check.NOTIFICATION_ORDER: _has_task("notified subscriber"),
     Check.INVALIDATION_ORDER: _has_task("caching subscriber"),

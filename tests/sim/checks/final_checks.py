@@ -14,6 +14,7 @@ from tests.sim.checks.settling import check_leadership_settles
 from tests.sim.faults import cut_link, degraded, full_disk, operator_mistakes, spools
 from tests.sim.faults.capacity import remove_limit
 from tests.sim.parameters import Parameters
+from tests.sim.workloads import bank
 from tests.sim.workloads.changes import Operator
 from tests.sim.workloads.clients import idle_client
 from tests.sim.world import World
@@ -170,6 +171,10 @@ def _check_history(world: World, last_reads: list[Operation]) -> None:
     world.checks[Check.LIST_ELEMENTS] += list_check.pushed_count(operations)
     for violation in list_check.violations(operations, last_reads, world.excuses, last_flush_at=world.last_flush_at):
         raise Broken(violation)
+    for audit in bank.audits(operations):
+        world.checks[Check.CONSERVATION] += 1
+        if total := sum(audit.reply):
+            raise Broken(f"money is not conserved: the balances add up to {total}\n> {audit}")
     if parameters.cross_shard:
         if not parameters.orders_pipelines:
             _note_shards(world)
@@ -190,7 +195,7 @@ def _note_shards(world: World) -> None:
     for operation in world.history.operations:
         slots = [slot_of(key) for key in model.keys_of(operation.args)]
         shards = tuple(frozenset(table[slot] for slot in slots) for table in world.slot_tables[operation.session])
-        if any(len(each) == 1 for each in shards) and operation.args[0] not in model.SCRIPTS:
+        if any(len(each) == 1 for each in shards) and operation.args[0] not in model.SCRIPTS | bank.SCRIPTS:
             operation.shard = shards
 
 

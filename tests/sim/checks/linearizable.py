@@ -43,7 +43,7 @@ STEPS_MAX: Final = 200_000
 SHOWN_MAX: Final = 40
 
 Outcome = Literal["applied", "unknown", "not applied"]
-NOT_APPLIED_CODES: Final = frozenset(("CLUSTERDOWN", "BUSY", "MISCONF", "EXECABORT", "CORRUPT", "DROPPED"))
+NOT_APPLIED_CODES: Final = frozenset(("CLUSTERDOWN", "BUSY", "MISCONF", "EXECABORT", "CORRUPT", "DROPPED", "KILLED"))
 UNKNOWN_CODES: Final = frozenset(("TIMEOUT",))
 _POPS: Final = frozenset((b"BLPOP", b"BRPOP"))
 _FILL_SEVERAL: Final = frozenset((b"BLMOVE", *model.TRANSACTIONS))

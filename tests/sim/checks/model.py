@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import product
+from itertools import pairwise, product
 from typing import Any, Final
 
 Value = tuple[Any, bool] | None
@@ -366,6 +366,40 @@ def _transaction(db: Db, args: Args) -> list[Any]:
     return replies + [COMMANDS[words[0]](db, words) for words in commands_of(args)]
 
 
+PAYMENT: Final = b"PAYMENT"
+"""`PAYMENT declared fails-after field limit account ...` is a script in which each account pays the next one.
+
+It declares the first `declared` accounts, and returns the new balances. Unless `fails-after` is 0, it raises an error
+after that many steps, which stay in effect. In a hash, it changes `field`.
+"""
+AUDIT: Final = b"AUDIT"
+"""`AUDIT declared account ...` is a script that returns the balances."""
+
+
+def _balance(db: Db, account: bytes) -> int:
+    if account.startswith(b"h"):
+        return sum(int(value) for _, value in _items(db, account))
+    return int(db[account][0]) if account in db else 0
+
+
+def _audit(db: Db, args: Args) -> list[int]:
+    return [_balance(db, account) for account in keys_of(args)]
+
+
+def _payment(db: Db, args: Args) -> Any:
+    fails_after, field, limit = int(args[2]), args[3], int(args[4])
+    for step, (payer, payee) in enumerate(pairwise(keys_of(args)), 1):
+        amount = _balance(db, payer) % limit + 1
+        for account, change in ((payer, -amount), (payee, amount)):
+            if account.startswith(b"h"):
+                _hincrby(db, (b"HINCRBY", account, field, b"%d" % change))
+            else:
+                db[account] = (b"%d" % (_balance(db, account) + change), False)
+        if step == fails_after:
+            return _ERR
+    return _audit(db, args)
+
+
 SCRIPTS: Final = {b"SCRIPT": None, b"SCRIPT_ONE_KEY": 1, b"SCRIPT_NO_KEYS": 0, b"SCRIPT_RO": 1}
 """The operations that are sent as EVAL or EVAL_RO, with the number of keys that they declare (None for all)."""
 TRANSACTIONS: Final = frozenset((b"TRANSACTION", *SCRIPTS))
@@ -379,7 +413,7 @@ COMMANDS: Final[dict[bytes, Callable[[Db, Args], Any]]] = {
     b"TTL": _ttl, b"PTTL": _ttl, b"EXPIRETIME": _ttl, b"PEXPIRETIME": _ttl, b"FLUSHALL": _clear, b"FLUSHDB": _clear,
     b"RENAME": _rename, b"RENAMENX": _rename, b"COPY": _copy, b"GETRANGE": _getrange, b"SETRANGE": _setrange,
     b"GETBIT": _getbit, b"SETBIT": _setbit, b"BITCOUNT": _bitcount,
-    b"KEYS": _keys, **dict.fromkeys(TRANSACTIONS, _transaction),
+    b"KEYS": _keys, **dict.fromkeys(TRANSACTIONS, _transaction), PAYMENT: _payment, AUDIT: _audit,
     b"LPUSH": _push, b"RPUSH": _push, b"LPOP": _pop, b"RPOP": _pop, b"BLPOP": _blocking_pop, b"BRPOP": _blocking_pop,
     b"LMOVE": _move, b"BLMOVE": _move, b"LRANGE": _all_items, b"LLEN": _count,
     b"HSET": _hset, b"HINCRBY": _hincrby, b"HGET": _hget, b"HDEL": _remove_field, b"HGETALL": _pairs, b"HLEN": _count,
@@ -392,7 +426,7 @@ COMMANDS: Final[dict[bytes, Callable[[Db, Args], Any]]] = {
 READS: Final = frozenset((
     b"GET", b"STRLEN", b"EXISTS", b"TOUCH", b"TYPE", b"MGET", b"TTL", b"PTTL", b"EXPIRETIME", b"PEXPIRETIME",
     b"GETRANGE", b"GETBIT", b"BITCOUNT", b"LRANGE", b"LLEN", b"HGET", b"HGETALL", b"HLEN", b"ZSCORE", b"ZRANGE",
-    b"ZCARD", b"SMEMBERS", b"KEYS", b"SCRIPT_RO",
+    b"ZCARD", b"SMEMBERS", b"KEYS", b"SCRIPT_RO", AUDIT,
 ))  # fmt: skip
 PARTIAL: Final = frozenset((b"GETRANGE", b"SETRANGE", b"GETBIT", b"SETBIT", b"BITCOUNT"))
 """The commands that read or change part of a value."""
@@ -437,6 +471,8 @@ def keys_of(args: Sequence[bytes]) -> tuple[bytes, ...]:
     if name in TRANSACTIONS:
         used = [key for words in commands_of(args) for key in keys_of(words)]
         return tuple(dict.fromkeys([*used, args[1]] if args[1] else used))
+    if name in {PAYMENT, AUDIT}:
+        return tuple(args[5 if name == PAYMENT else 2 :])
     if name == b"KEYS":
         return (args[1].removesuffix(b"*"),)
     if name in {b"MSET", b"MSETNX"}:
@@ -460,7 +496,7 @@ def changes_nothing(args: Sequence[bytes], reply: Any) -> bool:
     name = args[0]
     return (
         name in READS
-        or isinstance(reply, Failure)
+        or (isinstance(reply, Failure) and name != PAYMENT)
         or (reply == 0 and isinstance(reply, int) and name in _ZERO_IS_NO_EFFECT)
         or (reply is None and name in _NULL_IS_NO_EFFECT)
     )

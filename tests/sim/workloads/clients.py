@@ -32,6 +32,7 @@ from tests.sim.checks.model import (
 )
 from tests.sim.checks.watch_check import WatchedExec
 from tests.sim.sockets import Transport
+from tests.sim.workloads import bank
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -43,6 +44,7 @@ PATIENCE_S = (0.01, 0.1, 0.5)
 BURST_THINK_TIMES = 1.5  # the time between two bursts
 WATCH_AND_GET = 2
 CORRUPT_VALUE = "ERR the value is corrupt on disk"
+SCRIPT_KILLED = "ERR Error running script: Script killed"
 TIMEOUT_MARGIN_S = 4.0  # added to the server's own timeout
 
 
@@ -248,6 +250,9 @@ class Client:
             self.world.event_log.counts["refused as dropped"] += 1
             operation.complete(self.world.now, Failure("DROPPED"))
             return
+        if error and str(reply).startswith(SCRIPT_KILLED):
+            operation.complete(self.world.now, Failure("KILLED"))
+            return
         if error and str(reply).startswith(CORRUPT_VALUE):
             check_corruption_error(self.world, reply, operation.invoked)
             operation.complete(self.world.now, Failure("CORRUPT"))
@@ -349,6 +354,8 @@ def _sent(args: Sequence[bytes], script: bytes = RUN_ALL) -> list[Sequence[bytes
     if args[0] in SCRIPTS:
         keys = keys_of(args)[: SCRIPTS[args[0]]]
         return [[b"EVAL_RO" if args[0] == b"SCRIPT_RO" else b"EVAL", script, b"%d" % len(keys), *keys, *args[2:]]]
+    if args[0] in bank.SCRIPTS:
+        return [bank.as_eval(args)]
     if args[0] != b"TRANSACTION":
         return [args]
     watch: list[Sequence[bytes]] = [[b"WATCH", args[1]], [b"GET", args[1]]] if args[1] else []

@@ -9,7 +9,7 @@ from functools import partial
 
 from tests.sim.checks.model import BLOCKING, NEXT, keys_of
 from tests.sim.parameters import Parameters
-from tests.sim.workloads import cross_shard_workload
+from tests.sim.workloads import bank, cross_shard_workload
 
 LARGE_BYTES = 1100  # above this size a partial update is stored as a delta
 _NAMES = tuple(b"%c" % letter for letter in b"abcdefghijklmnop")  # hash fields and sorted set members
@@ -307,6 +307,8 @@ class Workload:
             kind, number = rng.choice(parameters.kinds), rng.randrange(parameters.keys)
             if kind in cross_shard_workload.KINDS:
                 args = cross_shard_workload.command(kind, number, parameters.shards, value, rng)
+            elif kind == bank.KIND:
+                args = bank.command(number, parameters.shards, rng)
             else:
                 args = _GENERATORS[kind](number, value, rng)
             if may_wait or args[0] not in BLOCKING:
