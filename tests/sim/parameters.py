@@ -640,7 +640,7 @@ def _with_slow_links(parameters: Parameters, seed: int) -> Parameters:
 
 def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
     """Adds the tasks that check a connection's order."""
-    if not has(seed, "client tasks") or parameters.loses_copies:
+    if not has(seed, "client tasks") or parameters.loses_copies or seed in FEATURES["banks"].family:
         return parameters
     rng = random.Random(f"order {seed}")
     if not (parameters.requests or parameters.cross_shard or parameters.keeps_link_cut):

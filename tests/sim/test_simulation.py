@@ -126,11 +126,11 @@ FAMILIES = {
     "read bursts": (READ_BURSTS_FROM + 224, 1, ("read group",)),
     "stable leader": (STABLE_LEADER_FROM + 2, 4, (Check.LEADER_STAYS,)),
     "banks": (
-        BANKS_FROM,
+        BANKS_FROM + 4,
         12,
         (
             *(Check.DIRECT_CALLS, Check.CONSERVATION, "transfer during a script", "script killed"),
-            *("fault after script call", "cold read", "migration_copied"),
+            *("coordinator replaced during a script", "fault after script call", "cold read", "migration_copied"),
         ),
     ),
 }

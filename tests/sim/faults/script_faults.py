@@ -14,7 +14,9 @@ from respkv.keyspace.suspension import SLICE_S
 from respkv.shard.cross_shard import participant
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.state.script_calls import Running, Script
+from tests.sim.checks.excuses import Cause
 from tests.sim.faults.aimed_faults import AimedFaults
+from tests.sim.network import raft
 from tests.sim.node import SimNode
 from tests.sim.replica import SimReplica
 from tests.sim.workloads import bank
@@ -22,7 +24,8 @@ from tests.sim.world import World
 
 GATHER_S = 0.4  # the mean time between two attempts to gather the leaders
 HIT_SHARE = 0.15  # of the calls once a fault is due, so that it follows any call of a script
-HIT_CALL_S = 0.02  # the maximum duration of a call after a fault, which then takes effect before the script ends
+HIT_SLICES = (0, 1, 1, 2, 8)  # between two calls after a fault, so that it takes effect before the script ends
+DEAF_S = 0.5  # the maximum time for which a coordinator does not learn that it has been replaced
 CHUNK_ARGUMENTS = 4  # so that a participant's time slice may end after nearly any call
 _KILLABLE = {sha1(body, usedforsecurity=False).hexdigest().encode() for body in bank.SCRIPTS.values()}
 
@@ -75,15 +78,29 @@ class ScriptFaults:
         if world.parameters.script_fault_s and world.now >= self._due_at and rng.random() < HIT_SHARE:
             self._hit = script.running
             self._postpone()
-            rng.choice((self._depose_participant, self._depose_participant, self._kill, self._strike))(node, script)
-        if call_s := HIT_CALL_S if script.running is self._hit else self._call_s:
-            node.spend(rng.random() * call_s)
+            rng.choice((self._depose_participant, self._depose_coordinator, self._kill, self._strike))(node, script)
+        if self._call_s:
+            node.spend(rng.random() * self._call_s)
+        if script.running is self._hit:
+            for _ in range(rng.choice(HIT_SLICES)):
+                node.spend(SLICE_S)
+                script.db.suspender._suspend()
 
     def _depose_participant(self, node: SimNode, _script: Script) -> None:
         led = [each for shard, each in node.replicas.items() if shard != COORDINATOR_SHARD and each.group.leader]
         if led and (replica := self._rng.choice(led)).group.nodes:
             self._world.event_log.record(node.name, "transfer during a script", f"shard {replica.shard.id}")
             self._transfer(replica, self._rng.choice(list(replica.group.nodes)))
+
+    def _depose_coordinator(self, node: SimNode, _script: Script) -> None:
+        """Keeps the script running while the next coordinator begins its rounds, by dropping Raft's messages."""
+        world, replica = self._world, node.replicas[COORDINATOR_SHARD]
+        if replica.group.nodes:
+            world.event_log.record(node.name, "coordinator replaced during a script")
+            world.excuses.note(Cause.LOSSY_NETWORK, world.now, node.name)
+            self._transfer(replica, self._rng.choice(list(replica.group.nodes)))
+            hold = world.network.hold("", node.name, lambda each: raft(each) and each[1] == COORDINATOR_SHARD)
+            world.at(world.now + self._rng.random() * DEAF_S, None, hold.discard)
 
     def _kill(self, node: SimNode, script: Script) -> None:
         """Has the effect of SCRIPT KILL, which could also hit a later script whose client does not expect that."""

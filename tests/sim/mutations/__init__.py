@@ -23,6 +23,7 @@ from tests.sim.mutations import (  # noqa: F401 - they register bugs
     cut_link,
     damage,
     degraded,
+    direct_calls,
     forwarding,
     full_disk,
     gate,

@@ -60,7 +60,7 @@ def command(number: int, shards: int, rng: random.Random) -> list[bytes]:
     match rng.randrange(12):
         case 0 | 1 | 2 | 3:
             fails_after = rng.choice((0, 0, 0, 0, 1, 2))
-            return [PAYMENT, declared, b"%d" % fails_after, field, b"%d" % limit, *accounts[: rng.randint(2, 4)]]
+            return [PAYMENT, declared, b"%d" % fails_after, field, b"%d" % limit, *accounts[: rng.randint(2, 6)]]
         case 4 | 5 if len(neighbors) > 1:  # it needs no round, so it can follow a change of leader at once
             return [PAYMENT, b"1", b"0", field, b"%d" % limit, *rng.sample(neighbors, 2)]
         case 6:
