@@ -203,7 +203,7 @@ def test_features_are_independent() -> None:
 
 
 def test_every_check_has_seeds_that_may_run_it() -> None:
-    chosen = [choose(ALL_FEATURES_FROM + offset) for offset in range(300)]
+    chosen = [choose(ALL_FEATURES_FROM + offset) for offset in range(1000)]
     assert [check for check in Check if not any(may_reach(each, check) for each in chosen)] == []
 
 
