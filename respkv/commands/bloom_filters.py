@@ -62,7 +62,7 @@ def _create(
 def _add(db: Db, value: BloomValue, items: Sequence[bytes]) -> list[bool | RespError]:
     """The replies end with an error at the first item that does not fit."""
     if db.fetcher.is_cold:
-        read_together(db.engine, value.uncached_for_items(items))
+        read_together(db.wait_for_engine(), value.uncached_for_items(items))
     replies: list[bool | RespError] = []
     try:
         for item in items:
@@ -84,7 +84,7 @@ def _look_up(db: Db, key: bytes, items: Sequence[bytes]) -> list[bool]:
     if value is None:
         return [False] * len(items)
     if db.fetcher.is_cold:
-        read_together(db.engine, value.uncached_for_items(items))
+        read_together(db.wait_for_engine(), value.uncached_for_items(items))
     return [item in value for item in items]
 
 
@@ -274,7 +274,7 @@ def bf_scandump(db: Db, args: list[bytes], ctx: Context) -> Reply:
     except RespError:
         raise RespError("Second argument must be numeric") from None
     if cursor > 0:
-        read_together(db.engine, value.uncached_for_bytes(cursor - 1, cursor - 1 + _CHUNK_BYTES))
+        read_together(db.wait_for_engine(), value.uncached_for_bytes(cursor - 1, cursor - 1 + _CHUNK_BYTES))
     return list(value.chunk_after(cursor, _CHUNK_BYTES))
 
 
@@ -301,6 +301,6 @@ def bf_loadchunk(db: Db, args: list[bytes], ctx: Context) -> Reply:
         raise errors.generic("invalid offset - no link found")
     if stop > layer.stop:
         raise errors.generic("invalid chunk - Too big for current filter")
-    read_together(db.engine, value.uncached_for_bytes(start, stop))
+    read_together(db.wait_for_engine(), value.uncached_for_bytes(start, stop))
     value.write(start, chunk)
     return OK

@@ -63,7 +63,7 @@ class ChangeIndex(dict[bytes, State]):
         db, written = self._db, self._written
         for keys in in_chunks(self._unsorted, db.suspender.check):
             for key in db.hidden.exclude(keys):
-                item = db.engine.bucket_of(key), hash_of(key), key
+                item = db.wait_for_engine().bucket_of(key), hash_of(key), key
                 written.discard(item)
                 if key in self and db.exists(key):
                     written.add(item)
@@ -76,7 +76,7 @@ class ChangeIndex(dict[bytes, State]):
             for key in keys:
                 replaced = self._replaced[client_key(key)[0]]
                 replaced.discard(key)
-                if key in self and self._db.engine.is_live(key, self._now_ms):
+                if key in self and self._db.wait_for_engine().is_live(key, self._now_ms):
                     replaced.add(key)
         self._uncounted.clear()
         return len(self._replaced[database])

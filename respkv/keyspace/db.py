@@ -194,17 +194,18 @@ class Db(StringOps, CollectionOps):
         if not self.exists(key):
             return 0
         collection = self.any_collection(key)
+        engine = self.wait_for_engine()
         if collection is None:
-            return self.engine.key_index_bytes(key) + OVERHEAD_BYTES + len(key) + (self.string_length(key) or 0)
+            return engine.key_index_bytes(key) + OVERHEAD_BYTES + len(key) + (self.string_length(key) or 0)
         root = collection.root
-        usage = self.engine.key_index_bytes(key) + (self.engine.stored_bytes(key) or len(root.image()))
+        usage = engine.key_index_bytes(key) + (engine.stored_bytes(key) or len(root.image()))
         if isinstance(root, Root):
             for order, top in enumerate(root.tops):
                 items = pages_bytes = 0
                 for node, at in _sample_leaves(collection, root, order, samples):
                     page = page_key(root.collection_id, node.numbers[at])
                     items += node.counts[at]
-                    pages_bytes += self.engine.key_index_bytes(page) + self.engine.stored_bytes(page)
+                    pages_bytes += engine.key_index_bytes(page) + engine.stored_bytes(page)
                 usage += pages_bytes * top.items // max(1, items)
         return usage
 
@@ -237,9 +238,8 @@ class Database:
 
     # --- shared by all databases of the shard
 
-    @property
-    def engine(self) -> Reader:
-        return self._db.engine
+    def wait_for_engine(self) -> Reader:
+        return self._db.wait_for_engine()
 
     @property
     def batch(self) -> Batch | None:

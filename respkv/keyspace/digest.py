@@ -52,7 +52,7 @@ def digest(db: Db) -> Steps[Digest]:
     This generator yields about every 1.5 ms, so that the event loop can run, and then returns the digest. It must not
     be called while the commands of a log entry are being executed. Raises `Damaged` if a record is corrupt.
     """
-    engine, now_ms = db.engine, db.now_ms
+    engine, now_ms = db.wait_for_engine(), db.now_ms
     applied, first_applied, keys = Applied(engine), engine.applied, iter(engine)
     total, count, cost = 0, 0, 0
     while window := list(islice(keys, _PREFETCHED_KEYS)):
@@ -81,12 +81,13 @@ def digest(db: Db) -> Steps[Digest]:
 def digest_of_value(db: Db, key: bytes) -> Steps[bytes]:
     """Computes the digest of one value and of whether it has an expiry; all zeros if the key is absent. Yields between
     slices, and must not be called in a write transaction."""
-    record = yield from _read(db.engine, lambda: db.engine.get(key) if db.exists(key) else None)
+    engine = db.wait_for_engine()
+    record = yield from _read(engine, lambda: engine.get(key) if db.exists(key) else None)
     if record is None:
         return bytes(_DIGEST_BYTES)
     record_type, value = record.type & ~TREE_FLAG, record.value
     if record_type != STRING:
-        value = yield from _digest_of_items(db.engine, Applied(db.engine), key)
+        value = yield from _digest_of_items(engine, Applied(engine), key)
     return sha1(bytes((record_type, record.expire_ms > 0)) + value, usedforsecurity=False).digest()
 
 

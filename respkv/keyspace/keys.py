@@ -74,14 +74,13 @@ class Keys:
         """Counts the live keys as of the last applied entry, in bounded time. The result is an estimate while many
         expired keys await removal or, in a database other than 0, are hidden."""
         db = self._db
-        stored = self._estimate_visible(
-            db.engine.key_count, lambda buckets: map(itemgetter(1), db.engine.scan(buckets))
-        )
+        engine = db.wait_for_engine()
+        stored = self._estimate_visible(engine.key_count, lambda buckets: map(itemgetter(1), engine.scan(buckets)))
         if not stored:
             return 0
         due = self._estimate_visible(
-            lambda buckets: db.deadlines.estimate_due(buckets, db.now_ms),
-            lambda buckets: db.deadlines.due_in(buckets, db.now_ms),
+            lambda buckets: engine.deadlines.estimate_due(buckets, db.now_ms),
+            lambda buckets: engine.deadlines.due_in(buckets, db.now_ms),
         )
         return max(0, stored - due)
 
@@ -96,7 +95,7 @@ class Keys:
         whole, shared = hidden.buckets_in(self._number)
         stride = 1 + sum(map(count, shared)) // _HIDDEN_SAMPLED
         sampled: Iterable[bytes]
-        if stride == 1 or self._db.engine.has_keys_in_memory:
+        if stride == 1 or self._db.wait_for_engine().has_keys_in_memory:
             sampled = islice(chain.from_iterable(chain.from_iterable(map(lists, shared))), 0, None, stride)
         else:  # a bucket on disk is in hash order, so its first keys are a random sample
             singles = (range(bucket, bucket + 1) for bucket in chain.from_iterable(shared))
@@ -112,7 +111,7 @@ class Keys:
     def in_disk_order(self) -> Iterator[bytes]:
         """Yields the stored keys, including expired ones, in the best order for reading all values. It may block."""
         hidden, start = self._db.hidden, len(self._prefix)
-        for key in self._db.engine.in_disk_order(self._buckets):
+        for key in self._db.wait_for_engine().in_disk_order(self._buckets):
             if not (hidden and hidden.covers(key)):
                 yield key[start:]
 
@@ -126,15 +125,16 @@ class Keys:
         if self._slots_per_bucket > 1 or self._db.batch is not None or slot in self._db.hidden.slots:
             return sum(1 for _ in self.in_slot(slot))
         bucket = self._buckets[slot]
-        return self._db.engine.bucket_size(bucket) - self._count_expired(range(bucket, bucket + 1))
+        return self._db.wait_for_engine().bucket_size(bucket) - self._count_expired(range(bucket, bucket + 1))
 
     def by_slot(self) -> Counter[int]:
         """The number of keys in each slot."""
         db = self._db
         if self._slots_per_bucket > 1 or db.batch is not None:
             return Counter(map(slot_of, self))
-        counts = Counter(dict(enumerate(map(db.engine.bucket_size, self._buckets))))
-        for keys in db.deadlines.due_in(self._buckets, db.now_ms):
+        engine = db.wait_for_engine()
+        counts = Counter(dict(enumerate(map(engine.bucket_size, self._buckets))))
+        for keys in engine.deadlines.due_in(self._buckets, db.now_ms):
             counts.subtract(map(slot_of, keys))
         for slot in db.hidden.slots:
             del counts[slot]
@@ -152,7 +152,7 @@ class Keys:
             return 0, []
         if start.rank:
             return self._scan_from(start.slot // self._slots_per_bucket, start.rank, count, may_split())
-        db, engine = self._db, self._db.engine
+        db, engine = self._db, self._db.wait_for_engine()
         buckets = self._buckets[-(-start.slot // self._slots_per_bucket) :]
         # Keys in memory take time in proportion to their number, unless some are left out.
         step_keys = _SCAN_STEP_KEYS if engine.has_keys_in_memory and not db.batch and not db.hidden else 0
@@ -186,8 +186,9 @@ class Keys:
     def types_of(self, keys: list[bytes]) -> list[int]:
         """The type codes of `keys`, which `scan` has just found to be live."""
         db, stored = self._db, list(map(self._prefix.__add__, keys))
-        read_together(db.engine, stored)
-        codes = map(db.type_of if db.batch else db.engine.type_of, checked(stored, db.suspender.check))
+        engine = db.wait_for_engine()
+        read_together(engine, stored)
+        codes = map(db.type_of if db.batch else engine.type_of, checked(stored, db.suspender.check))
         return [code & ~TREE_FLAG for code in codes]
 
     def _start_of(self, number: int) -> Cursor:
@@ -195,7 +196,9 @@ class Keys:
 
     def _scan_from(self, number: int, first_rank: int, count: int, may_split: bool) -> tuple[int, list[bytes]]:
         """Like `scan`, for the keys of bucket `number` from `first_rank` on."""
-        count = max(count, SCAN_PART_KEYS if may_split else self._db.engine.bucket_size(self._buckets[number]))
+        count = max(
+            count, SCAN_PART_KEYS if may_split else self._db.wait_for_engine().bucket_size(self._buckets[number])
+        )
         buckets, first_hash = self._buckets[number : number + 1], first_rank << RANK_SHIFT
         candidates: list[bytes] = []
         hashes: list[int] = []
@@ -222,7 +225,7 @@ class Keys:
         db = self._db
         index = None if db.batch is None else ChangeIndex.of(db)
         written = index.positions(self._buckets) if index else range(0)
-        applied = 0 if self._is_flushed else db.engine.key_count(self._buckets)
+        applied = 0 if self._is_flushed else db.wait_for_engine().key_count(self._buckets)
         if not applied and not written:
             return None
         changed = index or ()
@@ -231,11 +234,11 @@ class Keys:
             position = rng.randrange(applied + len(written))
             if index and position >= applied:
                 return index.key_at(written[position - applied])[len(self._prefix) :]
-            key = db.engine.key_at(self._buckets, position)
+            key = db.wait_for_engine().key_at(self._buckets, position)
             if key not in changed and db.exists(key) and not db.hidden.covers(key):
                 return key[len(self._prefix) :]
         found: list[bytes] = []
-        for keys in db.engine.live_keys(self._buckets, db.now_ms, rng, db.suspender.check):
+        for keys in db.wait_for_engine().live_keys(self._buckets, db.now_ms, rng, db.suspender.check):
             found += db.hidden.exclude([key for key in keys if key not in changed])
             if len(found) >= _RANDOM_CANDIDATES:
                 break
@@ -245,7 +248,7 @@ class Keys:
 
     def expiry_figures(self) -> tuple[int, int]:
         """For INFO keyspace: the number of keys with an expiry, and the average time to live of a sample in ms."""
-        engine, now_ms = self._db.engine, self._db.now_ms
+        engine, now_ms = self._db.wait_for_engine(), self._db.now_ms
         count = self._estimate_visible(engine.expiring_count_in, lambda buckets: [engine.expiring(buckets)])
         if not count:
             return 0, 0
@@ -255,7 +258,7 @@ class Keys:
 
     def _sample_expiries(self, size: int) -> list[int]:
         """Returns fewer expiries if they are not cached, and prefetches some for the next sample."""
-        engine, found = self._db.engine, list[int]()
+        engine, found = self._db.wait_for_engine(), list[int]()
         try:
             keys = self._db.hidden.exclude(list(islice(engine.expiring(self._buckets), size)))
             without_waiting(engine.fetcher, found.extend, (engine.expiry(key) or 0 for key in keys))
@@ -272,11 +275,12 @@ class Keys:
 
     def _count_applied(self) -> int:
         """The number of live keys, without the changes of the open transaction."""
-        return self._db.engine.key_count(self._buckets) - self._count_hidden() - self._count_expired(self._buckets)
+        stored = self._db.wait_for_engine().key_count(self._buckets)
+        return stored - self._count_hidden() - self._count_expired(self._buckets)
 
     def _count_hidden(self) -> int:
         """The number of keys that the engine stores in hidden slots."""
-        engine, hidden = self._db.engine, self._db.hidden
+        engine, hidden = self._db.wait_for_engine(), self._db.hidden
         if not hidden:
             return 0
         whole, shared = hidden.buckets_in(self._number)
@@ -290,8 +294,8 @@ class Keys:
         """The number of expired keys that the engine stores in `buckets`, outside hidden slots."""
         db, count = self._db, 0
         if not db.hidden:
-            return db.deadlines.count_due(buckets, db.now_ms, db.suspender.check)
-        for keys in map(db.hidden.exclude, db.deadlines.due_in(buckets, db.now_ms)):
+            return db.wait_for_engine().deadlines.count_due(buckets, db.now_ms, db.suspender.check)
+        for keys in map(db.hidden.exclude, db.wait_for_engine().deadlines.due_in(buckets, db.now_ms)):
             db.suspender.check()
             count += len(keys)
         return count
@@ -301,7 +305,8 @@ class Keys:
         parts, between which the command may yield to the event loop."""
         db, unchecked = self._db, _KEYS_PER_CHECK
         for _, keys in self._records(buckets):
-            if unchecked >= _KEYS_PER_CHECK or db.engine.fetcher.is_cold:  # listing keys on disk may have blocked
+            # Listing keys on disk may have blocked.
+            if unchecked >= _KEYS_PER_CHECK or db.wait_for_engine().fetcher.is_cold:
                 db.suspender.check()
                 unchecked = 0
             unchecked += len(keys) + _BUCKET_COST
@@ -309,16 +314,18 @@ class Keys:
 
     def _unexpired(self, keys: Collection[bytes]) -> Collection[bytes]:
         db = self._db
-        if not db.engine.expiring_count:
+        engine = db.wait_for_engine()
+        if not engine.expiring_count:
             return keys
-        expiry, now_ms = db.engine.expiry if db.batch is None else db.batch.expire_of, db.now_ms
+        expiry, now_ms = engine.expiry if db.batch is None else db.batch.expire_of, db.now_ms
         return [key for key in keys if not 0 < (expiry(key) or 0) <= now_ms]
 
     def _unexpired_in(self, buckets: range, keys: Collection[bytes]) -> Collection[bytes]:
         """Works like `_unexpired` for keys of `buckets`, but looks up none if no key there can be due."""
         db = self._db
-        if db.engine.expiring_count and db.engine.has_keys_in_memory and len(keys) > _LOOKUPS_MAX:
-            is_none_due = next(db.deadlines.due_in(buckets, db.now_ms), None) is None
+        engine = db.wait_for_engine()
+        if engine.expiring_count and engine.has_keys_in_memory and len(keys) > _LOOKUPS_MAX:
+            is_none_due = next(engine.deadlines.due_in(buckets, db.now_ms), None) is None
             return keys if is_none_due else self._unexpired(keys)
         return self._unexpired(keys)
 
@@ -333,7 +340,7 @@ class Keys:
     def _applied(self, numbers: range, first_hash: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, stored keys) as of the last applied entry, or nothing if the open transaction has flushed the
         database. Keys whose hash is below `first_hash` may be omitted."""
-        engine, hidden = self._db.engine, self._db.hidden
+        engine, hidden = self._db.wait_for_engine(), self._db.hidden
         if self._is_flushed:
             return iter(())
         if not hidden:

@@ -41,18 +41,19 @@ def keys_bytes(db: Db, rng: random.Random) -> int:
     All keys count as packed. Which of them are depends on the replica's history, and a restart or a snapshot must not
     change how many fit. `ReplicaStore` limits the number of the others.
     """
-    if not db.engine.has_keys_in_memory:
-        return db.engine.index_bytes()
-    count = len(db.engine)
+    engine = db.wait_for_engine()
+    if not engine.has_keys_in_memory:
+        return engine.index_bytes()
+    count = len(engine)
     if not count:
         return 0
-    now_ms = max(db.now_ms, db.engine.clock_ms)
+    now_ms = max(db.now_ms, engine.clock_ms)
     lengths = db.key_lengths.get(
-        count, now_ms, db.engine.written_bytes, lambda size: list(map(len, random_keys(db, size, rng)))
+        count, now_ms, engine.written_bytes, lambda size: list(map(len, random_keys(db, size, rng)))
     )
     names = count * sum(lengths) // max(1, len(lengths))
-    pages = db.engine.bucket_size(PAGES_BUCKET)
-    return count * KEY_BYTES + db.engine.expiring_count * EXPIRY_BYTES + names + pages * PAGE_BYTES
+    pages = engine.bucket_size(PAGES_BUCKET)
+    return count * KEY_BYTES + engine.expiring_count * EXPIRY_BYTES + names + pages * PAGE_BYTES
 
 
 def growth(db: Db, entries: Iterable[Columns]) -> tuple[int, int]:
@@ -63,7 +64,7 @@ def growth(db: Db, entries: Iterable[Columns]) -> tuple[int, int]:
     last: dict[bytes, tuple[int, int]] = {}
     for columns in entries:
         last.update(zip(columns.keys, zip(columns.sizes, columns.fields or repeat(0), strict=False), strict=True))
-    engine, memory_bytes, data_bytes = db.engine, 0, 0
+    engine, memory_bytes, data_bytes = db.wait_for_engine(), 0, 0
     try:
         stored = without_waiting(engine.fetcher, lambda: list(map(engine.stored_bytes, last)))
     except (ColdRead, Damaged):
@@ -80,7 +81,7 @@ def random_keys(db: Db, sample_size: int, rng: random.Random) -> list[bytes]:
 
     Each database contributes in proportion to its size. Expired keys are included.
     """
-    engine = db.engine
+    engine = db.wait_for_engine()
     if len(engine) <= sample_size:
         return list(engine)
     found: list[bytes] = []
@@ -110,7 +111,7 @@ def _scores(db: Db, keys: list[bytes], criterion: str) -> list[int]:
     """A score for each key. The key with the lowest score is evicted first."""
     usage = db.usage
     if criterion == "ttl":
-        return [at_ms or 0 for at_ms in map(db.engine.expiry, keys)]
+        return [at_ms or 0 for at_ms in map(db.wait_for_engine().expiry, keys)]
     if isinstance(usage, Frequency):
         return list(map(usage.count, keys))
     written = db.idle.used_ms_of(keys)
@@ -123,7 +124,7 @@ def enough(db: Db, keys: list[bytes], memory_bytes: int, data_bytes: int = 0) ->
     """The shortest prefix of `keys` whose eviction frees `memory_bytes` of memory and `data_bytes` of stored data, or
     all of `keys`. The pages of large collections count if `db` tracks drops. Raises `Damaged` if a data file cannot be
     read."""
-    engine, drops = db.engine, db.drops
+    engine, drops = db.wait_for_engine(), db.drops
     for count, key in enumerate(keys, 1):
         pages, pages_bytes = (0, 0) if drops is None else drops.size_of(key)
         memory_bytes -= KEY_BYTES + len(key) + (EXPIRY_BYTES if engine.expiry(key) else 0) + pages * PAGE_BYTES
@@ -136,7 +137,7 @@ def enough(db: Db, keys: list[bytes], memory_bytes: int, data_bytes: int = 0) ->
 
 def random_volatile(db: Db, sample_size: int, rng: random.Random) -> list[bytes]:
     """Up to `sample_size` random client keys that have an expiry."""
-    engine = db.engine
+    engine = db.wait_for_engine()
     timers = engine.bucket_size(TIMERS_BUCKET)
     if engine.expiring_count <= timers:
         return []

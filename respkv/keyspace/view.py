@@ -30,7 +30,7 @@ from respkv.reply import RespError
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch, Patch, is_expiry
 from respkv.storage.delta import with_pieces
-from respkv.storage.engine import ExpiryIndex, KeyReader, Measure, Reader
+from respkv.storage.engine import KeyReader, Measure, Reader
 from respkv.storage.overlay import WHOLE_BYTES_MAX, StoredString
 from respkv.storage.record import LargeRecord, Record
 from respkv.system.pending_jump import PendingJump
@@ -81,9 +81,11 @@ class ReadView:
         """The slots whose keys are not listed, counted, expired or evicted (`respkv.keyspace.slots`)."""
         self.use_slot_record(load_slot_record(engine) if slot_record is None else slot_record)
 
-    @property
-    def engine(self) -> Reader:
-        """The storage engine. It holds only applied data, so a write transaction first waits for the log."""
+    def wait_for_engine(self) -> Reader:
+        """Returns the storage engine, which holds only applied data.
+
+        In a write transaction it first calls `wait_for_log`, which may suspend the caller. Otherwise it never waits.
+        """
         if self._changes is not None:
             self.wait_for_log()
         return self._engine
@@ -101,11 +103,6 @@ class ReadView:
     def seen_index(self) -> int:
         """The log index of the last entry whose writes are visible, whether or not it is applied."""
         return self._engine.applied + len(self._in_flight.entries)
-
-    @property
-    def deadlines(self) -> ExpiryIndex:
-        """The index of the keys that have an expiry, as of the last applied entry."""
-        return self.engine.deadlines
 
     # --- keys of any type
 
@@ -199,7 +196,7 @@ class ReadView:
 
     def idle_ms(self, key: bytes) -> int:
         """An estimate of how long a live key has been unused (`respkv.keyspace.idle`)."""
-        if self.batch is not None and (key in self.batch.changes or key not in self.engine):
+        if self.batch is not None and (key in self.batch.changes or key not in self.wait_for_engine()):
             return 0
         used_ms = self.idle.used_ms(key)
         if isinstance(self.usage, Recency):
@@ -301,7 +298,7 @@ class ReadView:
     def _stored_part(self, key: bytes, start: int, end: int) -> bytes:
         if end - start >= self.tunables.slow_load_bytes:
             self.suspender.before_slow_step()
-        return StoredString(self.engine, key, self.suspender.check).read(start, end) if start < end else b""
+        return StoredString(self.wait_for_engine(), key, self.suspender.check).read(start, end) if start < end else b""
 
     # --- system records
 

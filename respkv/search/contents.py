@@ -69,7 +69,7 @@ class LargeHash(NamedTuple):
 
 def is_staged(db: Db, key: bytes) -> bool:
     """Whether `key` is a large collection of a hidden slot. It must not be read, because its pages may be missing."""
-    return bool(db.hidden and db.hidden.covers(key) and db.engine.type_of(key) & TREE_FLAG)
+    return bool(db.hidden and db.hidden.covers(key) and db.wait_for_engine().type_of(key) & TREE_FLAG)
 
 
 class Contents:

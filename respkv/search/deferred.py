@@ -63,7 +63,7 @@ class DeferredKeys:
 
         The pages are copied one by one, and may not fit together yet. `owners_of` then names the key again.
         """
-        engine = self._db.engine
+        engine = self._db.wait_for_engine()
         if definition.on_json or engine.type_of(key) != HASH | TREE_FLAG:
             return None
         root = PageCache(engine).applied(key)

@@ -164,7 +164,7 @@ class Indexer:
 
     def scan_again(self) -> Iterator[None]:
         """Starts a build that keeps what is unchanged, such as graphs. Returns the steps that free an earlier scan."""
-        earlier, self._scan = self._scan, KeyScan(Listing(self._db.engine), self.definition.prefixes)
+        earlier, self._scan = self._scan, KeyScan(Listing(self._db.wait_for_engine()), self.definition.prefixes)
         return iter(()) if earlier is None else earlier.release()
 
     def unpin(self) -> None:
@@ -227,7 +227,7 @@ class Indexer:
     @property
     def progress(self) -> float:
         """The part of the build that is done. It is 1 only after its end."""
-        total = max(1, self._db.engine.key_count(buckets_of(0)))
+        total = max(1, self._db.wait_for_engine().key_count(buckets_of(0)))
         return max(0.0, min(0.99, 1 - self.unbuilt_keys / total)) if self.is_building else 1.0
 
     @property
@@ -438,18 +438,18 @@ class Indexer:
             Damaged: a document is corrupt.
             RespError: a document cannot be indexed for now.
         """
-        applied = Contents(db.engine, before_parsing)
+        applied = Contents(db.wait_for_engine(), before_parsing)
         self._finish_build(applied, check)
         self._index_stale(applied, check)
         if db.batch is not None:
             uncommitted = [*map_in_chunks(bytes, self._due_keys(db.now_ms), check), *db.batch.changes]
-            self._index_uncommitted(db, uncommitted, Contents(db.engine, before_parsing, db), check)
+            self._index_uncommitted(db, uncommitted, Contents(db.wait_for_engine(), before_parsing, db), check)
         elif next(self._due_keys(db.now_ms), None) is not None:
             raise ReadNeedsLog
 
     def catch_up_pinned(self, pin: Pin) -> None:
         """Makes the index equal to one applied state, however many writes follow it. Raises `Damaged` or `PinLost`."""
-        self._finish_build(Contents(self._db.engine, pin.before_parsing, wait=pin.wait), pin.check)
+        self._finish_build(Contents(self._db.wait_for_engine(), pin.before_parsing, wait=pin.wait), pin.check)
         pin.begin()
         self._index_stale(pin, pin.check, pin.written)
         pin.is_ready = True

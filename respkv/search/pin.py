@@ -47,7 +47,7 @@ class Pin:
         self.is_ready = self.is_lost = self._has_begun = False
         self._index = index
         self._db = db
-        self._contents = Contents(db.engine, self.before_parsing, db, self.wait)
+        self._contents = Contents(db.wait_for_engine(), self.before_parsing, db, self.wait)
         self.cold = self._contents.cold
         self._suspender = suspender
         self._kept: dict[bytes, Callable[[], Any]] = {}
@@ -57,7 +57,7 @@ class Pin:
 
     def begin(self) -> None:
         """Pins the state of the last applied entry."""
-        self._db.now_ms, self._has_begun = self._db.engine.clock_ms, True
+        self._db.now_ms, self._has_begun = self._db.wait_for_engine().clock_ms, True
 
     @property
     def now_ms(self) -> int:
@@ -98,10 +98,10 @@ class Pin:
             self.written.update(keys)
         for key in needed:
             with suppress(ColdRead):
-                without_waiting(self._db.engine.fetcher, partial(self._keep_document, key, is_stale(key)))
+                without_waiting(self._db.wait_for_engine().fetcher, partial(self._keep_document, key, is_stale(key)))
 
     def _keep_document(self, key: bytes, is_stale: bool) -> None:
-        engine = self._db.engine
+        engine = self._db.wait_for_engine()
         if is_staged(self._db, key):
             return
         if is_stale:
@@ -116,7 +116,7 @@ class Pin:
 
     def _keep_large_hash(self, key: bytes, bytes_max: int) -> int:
         """Returns the bytes that it has read, which are about `bytes_max` at most."""
-        value = Applied(self._db.engine).find(key) if bytes_max > 0 else None
+        value = Applied(self._db.wait_for_engine()).find(key) if bytes_max > 0 else None
         if value is None or value.is_larger_than(min(self._room_bytes, bytes_max)):
             return 0
         size_bytes = sum(len(name) + len(text) + _FIELD_BYTES for name, text in value.items())

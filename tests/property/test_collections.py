@@ -146,7 +146,7 @@ class World:
 
     def sweep(self) -> None:
         """Removes the leftover parts of deleted collections."""
-        for found in Orphans(self.db.engine).find():
+        for found in Orphans(self.db.wait_for_engine()).find():
             self.db.begin()
             remove_orphans(self.db, found)
             changes = self.db.end()

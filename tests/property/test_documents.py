@@ -121,7 +121,7 @@ def test_documents_equal_a_model(tmp_path: Path, engine: str, seed: int, rewrite
         if event >= 5:  # from 5 to 9, the entry is applied as on a follower
             columns, model = changes.batch.columns(), draft
             joined_count += any(field < 0 and ~field & JOINED for field in columns.fields)
-            db.append(db.engine.applied + 1, 1, db.now_ms, columns, changes if event >= 10 else None)
+            db.append(db.wait_for_engine().applied + 1, 1, db.now_ms, columns, changes if event >= 10 else None)
         if event == 97:
             compact(shard.engine)
         elif event == 98:

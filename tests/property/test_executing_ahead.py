@@ -151,7 +151,7 @@ def test_running_ahead_changes_no_reply_and_no_data(tmp_path, first, engine):
 
 
 def test_ordinary_commands_do_not_wait_for_the_log(tmp_path):
-    """Any use of `Db.engine` would make them, and the commands after them."""
+    """Any call of `Db.wait_for_engine` would make them, and the commands after them."""
     with leading(tmp_path) as leader:
         leader(f"SCRIPT LOAD {SCRIPT}")
         for line in [*ORDINARY, "RPUSH l# ?", "ZADD z# 1 ?", "SADD s# ?", "RENAME s# r#", RARE[-1]] * 2:

@@ -106,7 +106,7 @@ class World:
 
     def ring(self) -> None:
         """Runs active field expiry, as the leader does about ten times per second."""
-        due = self.db.deadlines.due(self.now_ms, 100)
+        due = self.db.wait_for_engine().deadlines.due(self.now_ms, 100)
         if due:
             with self.run():
                 expire_keys(self.db, due)
@@ -164,7 +164,7 @@ def test_fields_exist_until_they_expire(tmp_path: Path, seed: int) -> None:
     with world.run():
         world.check()
     world.now_ms += 100_000
-    while world.db.deadlines.due(world.now_ms, 1):
+    while world.db.wait_for_engine().deadlines.due(world.now_ms, 1):
         world.ring()
     assert not world.engine.buckets[TIMERS_BUCKET]
     world.db.now_ms = world.now_ms

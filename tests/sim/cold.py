@@ -120,7 +120,7 @@ def _evict_keyspace(db: Any) -> None:
     db.pages.limit(0)
     db.pages.free(sys.maxsize)
     db.pages.limit(limit_bytes)
-    db._strings.__init__(db.engine)
+    db._strings.__init__(db.wait_for_engine())
 
 
 def _install_seams(world: World) -> None:

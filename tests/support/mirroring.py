@@ -49,7 +49,7 @@ class Shard:
         replies = [self._execute(args) for args in commands]
         changes = self.db.end()
         if (columns := changes.batch.columns()).keys:
-            self.db.append(self.db.engine.applied + 1, 1, self.db.now_ms, columns, changes)
+            self.db.append(self.db.wait_for_engine().applied + 1, 1, self.db.now_ms, columns, changes)
             self.on_entry(columns)
         return replies
 
@@ -58,7 +58,7 @@ class Shard:
             self._selected = self.db.database(int(args[1]))
             return None
         try:
-            return plain(resolve(args).fn(self._selected, args, Context(self.db.engine.applied)))
+            return plain(resolve(args).fn(self._selected, args, Context(self.db.wait_for_engine().applied)))
         except RespError as error:
             return plain(error)
 

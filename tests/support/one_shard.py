@@ -34,7 +34,7 @@ def writing(db: Db, indexes: Indexes | None = None) -> Iterator[None]:
     finally:
         changes = db.end()
         columns = changes.batch.columns()
-        db.append(db.engine.applied + 1, 1, db.now_ms, columns, changes)
+        db.append(db.wait_for_engine().applied + 1, 1, db.now_ms, columns, changes)
         if indexes is not None:
             if RECORDS_BUCKET in columns.buckets:
                 indexes.load_definitions()

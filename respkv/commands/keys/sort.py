@@ -219,7 +219,7 @@ def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) ->
     for piece in in_chunks(elements, db.pages.check):
         keys = [b"%b%b%b" % (before, element, after) for element in piece]
         if db.fetcher.is_cold:
-            read_together(db.engine, (db.stored(key) for key in keys if not key.startswith(RESERVED)))
+            read_together(db.wait_for_engine(), (db.stored(key) for key in keys if not key.startswith(RESERVED)))
         found += meter.collect(_value(db, key, field) for key in keys)
     return found
 

@@ -142,7 +142,8 @@ def _delete_documents(db: Db, definition: Definition, ctx: Context) -> None:
         if len(view.visible) > keys_max:
             raise errors.generic(f"a drop deletes at most {keys_max} documents per shard; UNLINK some first")
         keys = map_in_chunks(view.index.key_of, view.visible, view.check)
-    engine, fetcher = db.engine, db.engine.fetcher
+    engine = db.wait_for_engine()
+    fetcher = engine.fetcher
     for at, key in enumerate(keys):
         if not at % WINDOW_DOCUMENTS and engine.reads_when_writing and fetcher.on_cold is not None:
             window = keys[at : at + WINDOW_DOCUMENTS]

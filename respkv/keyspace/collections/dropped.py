@@ -49,8 +49,7 @@ class TrackedDb(Protocol):
     hidden: SlotSet
     slot_record: SlotRecord
 
-    @property
-    def engine(self) -> Reader: ...
+    def wait_for_engine(self) -> Reader: ...
 
 
 class DropTracker(Orphans):
@@ -63,9 +62,9 @@ class DropTracker(Orphans):
     types: Container[int] = frozenset(each | TREE_FLAG for each in VALUES)
 
     def __init__(self, db: TrackedDb) -> None:
-        super().__init__(db.engine)
+        super().__init__(db.wait_for_engine())
         self._db = db
-        self._is_in_memory = db.engine.has_keys_in_memory
+        self._is_in_memory = db.wait_for_engine().has_keys_in_memory
         self._reset()
 
     def _reset(self) -> None:

@@ -296,7 +296,7 @@ class Evictor(Service):
         replica.cleanup.start()
         if shard in self._evicting or not drops.knows_sizes or replica.handle.group is None:
             return True
-        memory, data, key_count = self._memory.share_of(shard), self._data.share_of(shard), len(db.engine)
+        memory, data, key_count = self._memory.share_of(shard), self._data.share_of(shard), len(db.wait_for_engine())
         count = max(memory.victim_count(key_count, KEY_BYTES), data.victim_count(key_count, 1))
         if not count:  # removing the orphans will do
             return True

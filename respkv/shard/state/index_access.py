@@ -57,7 +57,7 @@ class IndexAccess:
         cold read, for which the writes of the whole batch would have to wait."""
         if self._indexes.lacks_libraries:
             raise ReadTooSlow
-        fetcher = db.engine.fetcher
+        fetcher = db.wait_for_engine().fetcher
         outer = fetcher.on_cold
         if db.batch is not None:
             fetcher.on_cold = _give_up
@@ -137,7 +137,7 @@ class IndexAccess:
                     indexer.catch_up(db, check, before_parsing)
                 indexer.require_intact()
             visible, limited = indexer.visible(db.hidden, check), self._limited(check, timeout_ms)
-            contents = Contents(db.engine, before_parsing, db)
+            contents = Contents(db.wait_for_engine(), before_parsing, db)
             yield View(
                 indexer.index,
                 visible,

@@ -57,7 +57,7 @@ def new_indexer(
     libraries.require()
     from respkv.search.indexer import Indexer
 
-    return Indexer(definition, db, None if is_empty else listing or Listing(db.engine), compute)
+    return Indexer(definition, db, None if is_empty else listing or Listing(db.wait_for_engine()), compute)
 
 
 class Indexes:
@@ -93,7 +93,7 @@ class Indexes:
         self._busy: dict[Indexer, None] = {}  # in the order of their turns; some may have become idle
         self._idle_bytes: dict[Indexer, int] = {}  # the memory of the idle indexers that have been measured
         self._table: PrefixTable[Definition] | None = None
-        self._listing = Listing(db.engine)
+        self._listing = Listing(db.wait_for_engine())
         self.load_definitions()
 
     @property
@@ -181,7 +181,7 @@ class Indexes:
         prefix = index_key(b"")
         if self.indexers and any(key.startswith(prefix) for key in keys):
             needed += [index_key(definition.name) for definition in self.indexers]
-        return document_lookups(self._db.engine, needed)
+        return document_lookups(self._db.wait_for_engine(), needed)
 
     def before_apply(self, columns: Columns) -> None:
         """Lets each pin keep the documents that the entry with the records `columns` is about to change."""
@@ -233,7 +233,7 @@ class Indexes:
 
     def _add_pages(self, keys: list[bytes], sizes: list[int], page_bytes: int) -> None:
         """Divides the size of an entry's pages among the large collections that it writes."""
-        engine, large = self._db.engine, list(range(len(keys)))
+        engine, large = self._db.wait_for_engine(), list(range(len(keys)))
         with suppress(Damaged, ColdRead):  # the sizes are estimates, so any key may then count as large
             large = without_waiting(
                 engine.fetcher, lambda: [at for at in large if engine.type_of(keys[at]) & TREE_FLAG]
@@ -285,7 +285,7 @@ class Indexes:
     @property
     def unindexed_keys(self) -> int:
         """About how many keys should be indexed before this shard takes over slots; 0 if they are few."""
-        unscanned = len(self._unstarted) * (len(self._db.engine) + 1) if self._unstarted else 0
+        unscanned = len(self._unstarted) * (len(self._db.wait_for_engine()) + 1) if self._unstarted else 0
         return unscanned + sum(indexer.unindexed_keys for indexer in self._busy)
 
     @property
@@ -332,7 +332,7 @@ class Indexes:
                 self.suspender.check()
         until = self.suspender.now() + SLICE_S
         before_parsing = partial(self._db.before_parsing, suspender=self.suspender)
-        contents = Contents(self._db.engine, before_parsing, wait=self.suspender.wait_for)
+        contents = Contents(self._db.wait_for_engine(), before_parsing, wait=self.suspender.wait_for)
         # Short slices would slow down the writes that wait for a backlog.
         may_yield = all(indexer.backlog <= 1 for indexer in self._busy)
         for indexer in list(self._busy):
@@ -369,7 +369,7 @@ class Indexes:
         indexer = self.indexers[definition]
         if indexer is None:
             if self._listing.has_begun:
-                self._listing = Listing(self._db.engine)
+                self._listing = Listing(self._db.wait_for_engine())
             written = self._unscanned.pop(definition, None)
             indexer = new_indexer(
                 definition, self._db, is_empty=written is not None, listing=self._listing, compute=self._compute

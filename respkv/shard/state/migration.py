@@ -128,7 +128,7 @@ def _is_same_drop(record: SlotRecord, drop_id: int) -> bool:
 
 def is_recreated(record: SlotRecord, db: Db) -> bool:
     """Whether a shard that has taken part in a handover has lost its data: it has neither a slot record nor keys."""
-    return record == SlotRecord() and not len(db.engine)
+    return record == SlotRecord() and not len(db.wait_for_engine())
 
 
 def _abort(reason: str) -> Ended:
@@ -184,7 +184,7 @@ class MigrationOps:
 
     def _prefetch_deletions(self, keys: Iterable[bytes]) -> None:
         """Overlaps the cold reads that deleting `keys` would make one after the other."""
-        engine = self._db.engine
+        engine = self._db.wait_for_engine()
         if engine.fetcher.is_cold and engine.reads_when_writing:
             lookups = (partial(engine.fetch_for_write, key) for key in keys)
             self._db.suspender.wait_for(Prefetch(engine.fetcher, lookups))
@@ -244,7 +244,7 @@ class MigrationOps:
         for buckets in staged.ranges_in(purge.databases):
             if buckets.stop <= purge.bucket:
                 continue
-            for bucket, keys in db.engine.scan(range(max(buckets.start, purge.bucket), buckets.stop)):
+            for bucket, keys in db.wait_for_engine().scan(range(max(buckets.start, purge.bucket), buckets.stop)):
                 if deleted >= keys_max or (examined >= keys_max and bucket > purge.bucket):
                     return bucket
                 deleted += sum(map(db.written.delete, filter(staged.covers, keys)))
@@ -340,7 +340,7 @@ class MigrationOps:
     def _read_code(self) -> dict[bytes, bytes]:
         db, code = self._db, {}
         keys = db.system_keys(script_key(b"")) + db.system_keys(library_key(b"")) + catalog.stored_keys(db)
-        db.suspender.wait_for(prefetch_keys(db.engine, keys))
+        db.suspender.wait_for(prefetch_keys(db.wait_for_engine(), keys))
         for key in keys:
             db.suspender.check()
             code[key] = db.system_value(key) or b""

@@ -65,13 +65,13 @@ class Prefetcher:
     def _of_run(self, run: Run) -> Iterable[Lookup]:
         if isinstance(run, Ops):
             return self._of_commands(run.commands)
-        return write_lookups(self._db.engine, [run.key] if isinstance(run, LargePut) else run.keys)
+        return write_lookups(self._db.wait_for_engine(), [run.key] if isinstance(run, LargePut) else run.keys)
 
     def _of_commands(self, commands: Iterable[list[bytes]]) -> Iterator[Lookup]:
         return (partial(self._command, args) for args in commands)
 
     def _command(self, args: list[bytes], prefix: bytes = b"") -> Iterable[Lookup] | Fetch | None:
-        name, engine = args[0], self._db.engine
+        name, engine = args[0], self._db.wait_for_engine()
         if (spec := COMMANDS.get(name)) is not None:
             if not (keys := keys_of(args)):  # also if the arity is wrong
                 return None
@@ -94,13 +94,13 @@ class Prefetcher:
         self._db.fingerprint(key)
 
     def _removal(self, key: bytes) -> None:
-        self._db.engine.fetch_for_write(key)
+        self._db.wait_for_engine().fetch_for_write(key)
         if (hash_key := timed_key(key)) is not None:
             self._db.pages.applied(hash_key)
 
     def _value(self, key: bytes, spec: Spec, args: list[bytes]) -> Iterable[Lookup] | Fetch | None:
         db = self._db
-        engine = db.engine
+        engine = db.wait_for_engine()
         if spec.is_write:
             engine.fetch_for_write(key)
         if not db.pages.holds(key):
@@ -131,7 +131,7 @@ class Prefetcher:
     def _member(self, key: bytes, spec: Spec, reads: Members, args: list[bytes], at: int) -> list[Lookup] | None:
         value, member = self._db.any_collection(key, whole=False), args[at]
         if isinstance(value, BloomValue):
-            return [partial(self._db.engine.fetch, page) for page in value.uncached_for_items([member])]
+            return [partial(self._db.wait_for_engine().fetch, page) for page in value.uncached_for_items([member])]
         found = value.get(member) if isinstance(value, Mapping) else None
         if isinstance(value, SortedSetValue) and spec.is_write:  # it also changes the tree that is ordered by score
             if found is not None:

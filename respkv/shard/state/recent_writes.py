@@ -90,14 +90,14 @@ class RecentWrites:
             return False
         if index < self._indexes[-1] and not self.are_unwritten({index: keys}):
             return False
-        return not db.engine.expiring_count or not _may_have_expired(db, keys, read_at_ms)
+        return not db.wait_for_engine().expiring_count or not _may_have_expired(db, keys, read_at_ms)
 
 
 def _may_have_expired(db: Db, keys: list[bytes], since_ms: int) -> bool:
     """Whether one of `keys`, or of their hash fields, may have expired after `since_ms`."""
-    if any(since_ms < at_ms <= db.now_ms for at_ms in filter(None, map(db.engine.expiry, keys))):
+    if any(since_ms < at_ms <= db.now_ms for at_ms in filter(None, map(db.wait_for_engine().expiry, keys))):
         return True
-    return db.engine.bucket_size(TIMERS_BUCKET) > 0 and any(may_have_expired_fields(db, key) for key in keys)
+    return db.wait_for_engine().bucket_size(TIMERS_BUCKET) > 0 and any(may_have_expired_fields(db, key) for key in keys)
 
 
 def may_have_expired_fields(db: Db, key: bytes) -> bool:

@@ -182,7 +182,7 @@ class Scripts:
         """
         sha = self.compile(body)
         key = script_key(sha)
-        is_stored = self._db.has_record(key) and (broadcast or is_readable(self._db.engine, key))
+        is_stored = self._db.has_record(key) and (broadcast or is_readable(self._db.wait_for_engine(), key))
         if not is_stored and len(body) < TEXTS_BYTES_MAX:
             if self._bytes > TEXTS_BYTES_MAX:
                 self._evict(sha)
@@ -283,7 +283,7 @@ class Scripts:
     def _cache(self) -> dict[bytes, CachedScript]:
         if self._texts is None:
             prefix = script_key(b"")
-            read_together(self._db.engine, keys := self._db.system_keys(prefix))
+            read_together(self._db.wait_for_engine(), keys := self._db.system_keys(prefix))
             sizes = {key: len(self._readable_body(key) or b"") for key in keys}
             self._texts = {key.removeprefix(prefix): CachedScript(TEXT_BYTES + size) for key, size in sizes.items()}
             self._bytes = sum(text.bytes for text in self._texts.values())

@@ -86,7 +86,7 @@ def executed_steps() -> Iterator[list[tuple[Any, str]]]:
     steps, original = [], service.run_step
 
     def run_step(local: Any, db: Any, args: list[bytes], run_on_node: Any) -> Any:
-        steps.append((db.engine, type(step_of(args)).__name__))
+        steps.append((db.wait_for_engine(), type(step_of(args)).__name__))
         return original(local, db, args, run_on_node)
 
     with patch.object(service, "run_step", run_step):

@@ -406,7 +406,7 @@ def reads_uncommitted_writes(replace: Replace) -> None:
 
     def remember(self: Executor, *args: Any, **options: Any) -> Any:
         ran = run_all(self, *args, **options)
-        newest[self] = self._db.engine.applied, ran.changes.batch
+        newest[self] = self._db.wait_for_engine().applied, ran.changes.batch
         return ran
 
     def read_early(read: Any, self: Machine, *args: Any) -> Any:

@@ -112,7 +112,7 @@ def test_renamed_and_copied_keys_keep_their_expiry(shard: OneShard) -> None:
     shard.db.now_ms += 100
     assert shard("DBSIZE") == 1
     assert shard("EXISTS copy name") == 0
-    assert sorted(shard.db.deadlines.due(shard.db.now_ms, 10)) == [b"copy", b"name"]
+    assert sorted(shard.db.wait_for_engine().deadlines.due(shard.db.now_ms, 10)) == [b"copy", b"name"]
 
 
 def test_dump_and_restore_preserve_field_expiries(shard: OneShard) -> None:

@@ -90,7 +90,7 @@ def test_the_key_count_excludes_expired_keys_that_are_not_removed_yet(shard: One
         assert len(shard.db.keys) == 2
     shard.db.now_ms += 10
     assert len(shard.db.keys) == 1
-    assert shard.db.deadlines.due(shard.db.now_ms, 10) == [b"b"]
+    assert shard.db.wait_for_engine().deadlines.due(shard.db.now_ms, 10) == [b"b"]
 
 
 def test_deleting_an_expired_key_removes_it_without_counting_it(shard: OneShard) -> None:
@@ -108,7 +108,7 @@ def test_expiry_survives_a_restart(tmp_path: Path) -> None:
     again = OneShard(tmp_path)
     assert (again("PTTL a"), again("TTL b")) == (10, -1)
     again.db.now_ms += 10
-    assert again.db.deadlines.due(again.db.now_ms, 5) == [b"a"]
+    assert again.db.wait_for_engine().deadlines.due(again.db.now_ms, 5) == [b"a"]
     again.engine.close()
 
 
@@ -119,7 +119,7 @@ def test_a_flush_resets_the_expiry_index(shard: OneShard) -> None:
         shard.db.set_string(b"b", b"1", NOW_MS + 10)
     shard("SET c 1 PX 10")
     shard.db.now_ms += 10
-    assert sorted(shard.db.deadlines.due(shard.db.now_ms, 5)) == [b"b", b"c"]
+    assert sorted(shard.db.wait_for_engine().deadlines.due(shard.db.now_ms, 5)) == [b"b", b"c"]
     assert len(shard.db.keys) == 0
     assert shard.db.keys.expiry_figures() == (2, 0)
 

@@ -160,7 +160,7 @@ def test_a_small_change_to_a_large_document_logs_little(
         changes = db.end()
         columns = changes.batch.columns()
         sizes.append(sum(columns.sizes))
-        db.append(db.engine.applied + 1, 1, db.now_ms, columns, changes)
+        db.append(db.wait_for_engine().applied + 1, 1, db.now_ms, columns, changes)
     assert sum(sizes) / len(sizes) < average_bytes_max
     assert sum(size > 100 for size in sizes) < len(sizes) / 100
 

@@ -207,7 +207,7 @@ def test_unapplied_writes_stay_invisible_even_with_no_cache_memory(shard: OneSha
     for number in range(3):
         with pytest.raises(ChangeInFlight):
             db.collection(HashValue, b"h%d" % number)
-    db.append(db.engine.applied + 1, 1, db.now_ms, changes.batch.columns(), changes)
+    db.append(db.wait_for_engine().applied + 1, 1, db.now_ms, changes.batch.columns(), changes)
     assert [shard(b"HGET h%d 1" % number) for number in range(3)] == [b"new"] * 3
 
 

@@ -34,7 +34,7 @@ def db(tmp_path: Path) -> Iterator[Db]:
             db.set_string(b"k%d" % number, b"v", db.now_ms + 10**9 + number * 1000 if number % 2 else 0)
         db.idle.observe()
     yield db
-    db.engine.close()
+    db.wait_for_engine().close()
 
 
 def numbers(keys: list[bytes]) -> set[int]:
@@ -96,17 +96,17 @@ def test_few_keys_in_many_slots_are_found(tmp_path: Path, databases: tuple[int, 
             db.database(databases[number % len(databases)]).set_string(b"%d" % number, b"")
     for count in (1, 10, 299, 300, 5000):
         found = random_keys(db, count, RNG)
-        assert set(found) <= set(db.engine)
+        assert set(found) <= set(db.wait_for_engine())
         assert len(found) >= min(count, 300)
         assert count < 10 or {client_key(key)[0] for key in found} == set(databases)
-    db.engine.close()
+    db.wait_for_engine().close()
 
 
 def test_memory_grows_and_shrinks_with_keys_their_names_and_their_expiries(db: Db) -> None:
     names = 10 * 2 + 90 * 3
     assert keys_bytes(db, RNG) == 100 * KEY_BYTES + names + 50 * EXPIRY_BYTES
     with writing(db):
-        for key in list(db.engine):
+        for key in list(db.wait_for_engine()):
             if key != b"k1":
                 db.delete(key)
     assert keys_bytes(db, RNG) == KEY_BYTES + 2 + EXPIRY_BYTES
@@ -118,15 +118,15 @@ def test_the_parts_of_a_large_collection_count_until_they_are_removed(db: Db) ->
     with writing(db):
         db.set_collection(HashValue, b"large", {b"%d" % number: b"" for number in range(300_000)})
         db.set_collection(HashValue, b"other", {b"%d" % number: b"" for number in range(3000)})
-    pages = len(db.engine.buckets[PAGES_BUCKET])
+    pages = len(db.wait_for_engine().buckets[PAGES_BUCKET])
     assert keys_bytes(db, RNG) == before + 2 * (KEY_BYTES + 5) + pages * PAGE_BYTES
     with writing(db):
         assert evict_keys(db, [b"k1", b"large", b"none"]) == 2
-    assert len(db.engine.buckets[PAGES_BUCKET]) == pages
-    for found in Orphans(db.engine).find():
+    assert len(db.wait_for_engine().buckets[PAGES_BUCKET]) == pages
+    for found in Orphans(db.wait_for_engine()).find():
         with writing(db):
             remove_orphans(db, found)
-    assert len(db.engine.buckets[PAGES_BUCKET]) < pages // 20
+    assert len(db.wait_for_engine().buckets[PAGES_BUCKET]) < pages // 20
     assert len(list(db.collection(HashValue, b"other").fields())) == 3000  # type: ignore[union-attr]
 
 

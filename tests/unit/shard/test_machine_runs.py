@@ -67,7 +67,7 @@ def seen(leader: Leader) -> dict[str, Any]:
         "raw": db.is_raw(b"short"),
         "long": db.string_part(b"long", 0, 9),
         "received": (observer.received.copy(), observer.written.copy()),
-        "due": db.deadlines.due(db.now_ms + 10**6, 9),
+        "due": db.wait_for_engine().deadlines.due(db.now_ms + 10**6, 9),
         "versions": dict(machine.watches.watch_versions),
     }
     assert (observer.events, observer.writers) == ([], {})
