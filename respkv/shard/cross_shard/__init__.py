@@ -21,6 +21,8 @@ From its first request to a participant until that has settled, a round *holds* 
 wait, as do reads of the keys in the intent. Timeouts are counted in *ticks* of the node's timer, so that a stall of the
 local process does not count as the peer's silence.
 
+In a *direct call*, a script passes a request to a participant on its own node without a message.
+
 Raising `Ended` aborts a transaction with an error reply. A `Deferred` is a function that returns a command's reply once
 that has arrived.
 
