@@ -91,7 +91,10 @@ class ReadView:
         return self._engine
 
     def wait_for_log(self) -> None:
-        """Makes the open write transaction opaque and, if it runs ahead, suspends it until the log is applied."""
+        """Suspends a write transaction that runs ahead until the entries in flight are applied.
+
+        Whether or not it had to wait, no later transaction runs ahead of this one (`Changes.is_opaque`).
+        """
         if (changes := self._changes) is not None:
             changes.is_opaque = True
             if self.is_ahead:
@@ -161,21 +164,29 @@ class ReadView:
     def fingerprint(self, key: bytes) -> bytes:
         """A checksum of the key's contents, the same on every replica; empty if it is absent.
 
-        If computing it would read a large value, the size of the key's records and its expiry take its place.
+        A stored record already has a checksum. If the key has changed since that record, by a delta or a new expiry,
+        the value must be read to compute another. For a large value, its stored size and expiry are returned instead.
         """
         if not self.exists(key):
             return b""
         is_in_flight = self.is_ahead and self._in_flight.has_change(key)
-        if is_in_flight and self._in_flight.last_write(key) is not None:
+        if is_in_flight and self._in_flight.last_write(key) is not None:  # the entry has the value in memory
             return self._source.fingerprint(key)
-        engine, state = self._engine, None if self.batch is None else self.batch.changes.get(key)
-        if (is_in_flight or engine.has_deltas(key)) if state is None else isinstance(state, Patch) or is_expiry(state):
-            size_bytes = engine.stored_bytes(key)
-            if size_bytes > WHOLE_BYTES_MAX or (
-                isinstance(found := self._find(key), Patch | Measure) and length_of(found) > WHOLE_BYTES_MAX
-            ):
+        state = None if self.batch is None else self.batch.changes.get(key)
+        if state is None:
+            must_read_value = is_in_flight or self._engine.has_deltas(key)
+        else:
+            must_read_value = isinstance(state, Patch) or is_expiry(state)
+        if must_read_value:
+            size_bytes = self._engine.stored_bytes(key)
+            if size_bytes > WHOLE_BYTES_MAX or self._has_large_value(key):
                 return b"%d %d" % (size_bytes, self.expire_at_ms(key))
         return self._source.fingerprint(key)
+
+    def _has_large_value(self, key: bytes) -> bool:
+        """Whether the value is large, which it can be although its records are small, as after SETRANGE."""
+        found = self._find(key)
+        return isinstance(found, Patch | Measure) and length_of(found) > WHOLE_BYTES_MAX
 
     def expire_at_ms(self, key: bytes) -> int:
         """When `key` expires, in milliseconds on the clock of `now_ms`; `NO_EXPIRY` if it has no expiry or is

@@ -1,14 +1,22 @@
 """Runs a node's work for one event loop iteration: execute, replicate, sync, reply.
 
-Any event that concerns a replica marks it dirty. `Scheduler.run` lets each dirty replica propose, send and apply, then
-sends one batch of messages per peer, writes the journal once, and sends the replies that are complete. If the disk is
-fast it also syncs the journal inline (on the event loop) and sends what was waiting for that sync: Raft
-acknowledgements, and the replies to writes that need no other node. The handle of a shard without a local replica is
-marked dirty in the same way. An iteration without a dirty replica or journal records only forwards and replies.
+An event that gives a replica work, such as a command or a peer's message, marks it *dirty*. `Scheduler.run` then:
 
-Until an iteration has applied its entries, a call of `Scheduler.schedule` has no effect, because all output is sent
-after that. The next iteration is scheduled only if work is left: a dirty replica or handle, a new read, or what
-`Server.end_iteration` finds.
+1. executes or submits the commands that have arrived;
+2. lets each dirty replica propose, commit and replicate entries;
+3. sends one batch of messages to each peer, and writes the journal once;
+4. sends the replies that are complete;
+5. applies the committed entries that no reply had to wait for.
+
+If the disk is fast, the journal is also synced on the event loop, after step 4. What waited for that sync is then sent
+in the same iteration: Raft acknowledgements, and the replies to writes that need no other node.
+
+For a shard without a local replica, the handle is marked dirty instead, and forwards its commands. If no replica is
+dirty and the journal has nothing to write, an iteration only forwards and replies.
+
+The next iteration is scheduled only if work is left: a dirty replica or handle, a new read, or what
+`Server.end_iteration` finds. `Scheduler.schedule` does nothing during the steps above, because `run` checks for such
+work after them, and sends whatever they have queued.
 """
 
 from __future__ import annotations
@@ -81,13 +89,13 @@ class Scheduler:
             self.schedule()
 
     def wake_reads(self, handle: ShardHandle) -> None:
-        """Schedules a call of `run` for the waiting reads of `handle`, which make only a leader dirty."""
+        """Schedules `run` for the waiting reads of `handle`. A follower forwards them without becoming dirty."""
         if handle not in self._with_reads:
             self._with_reads[handle] = None
             self.schedule()
 
     def forget(self, replica: Replica) -> None:
-        """Never runs `replica` again, which has left `replicas`. Must not be called during `run`."""
+        """Drops the pending work of a replica that was removed from `replicas`. Must not be called during `run`."""
         self._dirty = [other for other in self._dirty if other is not replica]
 
     def schedule(self) -> None:
@@ -147,7 +155,7 @@ class Scheduler:
         node.journal_sync.flush()
         server.send_replies()
         waiting = len(self._dirty)
-        node.journal_sync.syncer.end_iteration()
+        node.journal_sync.syncer.end_iteration()  # may sync the journal, which marks replicas dirty again
         if self._dirty:
             dirty = list(dict.fromkeys(dirty + self._acknowledge_durable(waiting)))
         peers.flush()
@@ -161,10 +169,10 @@ class Scheduler:
                 self.remote[shard].pump()
 
     def _acknowledge_durable(self, waiting: int) -> list[Replica]:
-        """Sends the replies that the inline sync has completed, and returns the replicas that were dirty after it.
+        """Sends the replies that a sync on the event loop has completed. Returns the replicas that were dirty after it.
 
-        The first `waiting` of them were dirty before the sync and stay so. The others need no further iteration if they
-        are idle afterwards and nothing else has woken them.
+        The first `waiting` replicas in `_dirty` had other work before the sync, and stay dirty. The rest were woken
+        only by the sync, so they get another iteration only if they have work left.
         """
         node = self._node
         node.peers.flush()

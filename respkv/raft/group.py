@@ -1,5 +1,9 @@
 """One replica of a shard's Raft group: PySyncObj's algorithm, driven by respkv's event loop and hardened around it.
 
+On the leader, `propose` appends an entry and `feed` sends it to the followers. Their acknowledgements arrive in
+`receive`, `move_commit` commits the entry once it is durable on a majority, and `apply_committed` passes it to the
+state machine. `tick` drives heartbeats and elections.
+
 PySyncObj, which `pysyncobj_adapter` wraps, keeps terms, votes, roles, the log and the followers' indexes. The modules
 of this package decide which messages it sees and when its responses leave the node. They enforce these rules (module
 names in parentheses):
@@ -90,21 +94,20 @@ class Group:
         confirmed: the latest time at which a majority is known to have followed this leader.
         configuration, configuration_index: the configuration in effect and its log index (0 for the initial members).
         is_replicated: false if this replica is the only voter.
-        lacks_data: the state machine has lost entries that are trimmed from the log. The replica applies nothing until
-            a snapshot is installed, and `applied` is the log's base. It stores entries and votes, as its log is whole.
+        lacks_data: the state machine has lost data that the log cannot replay, because those entries are trimmed. The
+            replica applies nothing until a snapshot is installed, and meanwhile reports the log base as `applied`. Its
+            log is intact, so it still stores entries and may vote.
     """
 
-    # Read-only views of the library's state. `readable`: this replica leads and has applied an entry of its term.
-    # `votes`: it may vote, as it is not new and has its whole log. `is_voter`: the configuration lists it as a voter.
-    # `nodes`: the other members, by node id.
+    # Read-only views of PySyncObj's state.
     term: int = _from_core("term")
     commit: int = _from_core("commit")
     applied: int = _from_core("applied")
     leader_id: str | None = _from_core("leader_id")
-    readable: bool = _from_core("readable")
-    votes: bool = _from_core("votes")
-    is_voter: bool = _from_core("is_voter")
-    nodes: Mapping[str, object] = _from_core("nodes")
+    readable: bool = _from_core("readable")  # this replica leads, and has applied an entry of its term
+    votes: bool = _from_core("votes")  # it may vote, because it is not new and has lost none of its log
+    is_voter: bool = _from_core("is_voter")  # the configuration lists it as a voter, whether or not it may vote yet
+    nodes: Mapping[str, object] = _from_core("nodes")  # the other members, by node id
     other_voters: tuple[str, ...] = _from_core("other_voters")
 
     def __init__(
@@ -174,7 +177,7 @@ class Group:
 
     @property
     def is_learner(self) -> bool:
-        """Whether this replica is being filled. It may vote meanwhile if it only `lacks_data`."""
+        """Whether this replica is new or has lost data, and is still catching up. If it has kept its log, it votes."""
         return not self.votes or self.lacks_data
 
     def matched(self, name: str) -> int:
@@ -369,8 +372,8 @@ class Group:
         """Adjusts the log after installing a snapshot that ends at entry `index` and has the configuration `committed`.
 
         If the log contains that entry, the entries after it are kept, because they may have been acknowledged.
-        Otherwise the log is discarded (Raft, figure 13, step 6). A repair keeps the entries before it too, if they are
-        all durable: an archiver may still need them.
+        Otherwise the log is discarded (Raft, figure 13, step 6). In the first case the earlier entries are kept too if
+        they are all durable and none is missing, as after a repair of the data files: an archiver may still need them.
         """
         if self.log.term_at(index) == term:
             if index > self.log.durable or self.log.missing:
@@ -401,7 +404,7 @@ class Group:
         self.core.jump_to(self.core.applied)
 
     def apply_after(self, index: int) -> None:
-        """Applies the committed entries after `index` again, where a reopened state machine ends."""
+        """Resumes applying after `index`, the last entry that the state machine still had when it was reopened."""
         self.follower.may_apply = True
         self.lacks_data = max(1, index) < self.log.base_index
         self._apply_loop.is_paused |= self.lacks_data
@@ -480,7 +483,7 @@ class Group:
         """
         self.core.election_deadline = max(self.core.election_deadline, self.core.now() + self.timing.election_min / 2)
         self.core.discount_stall(stalled_s)
-        self.confirm()  # or a series of short stalls would silence a leader
+        self.confirm()  # `tick` sends no heartbeat after a stall, so repeated stalls would silence a leader
 
     # -- the pump, which runs once in every loop iteration in which the replica has work
 
@@ -591,7 +594,8 @@ class Group:
 
     def _on_role_change(self) -> None:
         self.leader = self.core.leader
-        self.follower.is_behind &= self.follower.is_halted or not self.leader
+        if self.leader and not self.follower.is_halted:
+            self.follower.is_behind = False
         self.lease_until = self.confirmed = NEVER
         self.lease.start_over()
         self._transfer.target = None
@@ -610,7 +614,7 @@ class Group:
         Raises:
             LogDivergence: the sender contradicts an applied entry; the node must stop.
         """
-        if self.log.voter_status <= VoterStatus.LEARNER:
+        if self.log.voter_status <= VoterStatus.LEARNER:  # otherwise it does not know a safe term yet
             _RECEIVERS[message.kind](self, name, message)
             if message.kind != ACK or not self.leader:  # `_on_ack` wakes a leader only if it has work
                 self._wake()

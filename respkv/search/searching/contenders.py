@@ -88,5 +88,11 @@ class _Band:
 
 
 def _measures(evidence: Evidence) -> tuple[tuple[bytes, float, float], ...]:
-    """The hits, and the factor in the form of one more."""
-    return evidence.hits and (*evidence.hits, (b"", evidence.factor, 0.0))
+    """The name, weight and frequency of each term, all of which a dominating document must match or exceed.
+
+    The factor is compared in the same way, so it is appended as the weight of a term with an empty name. A document
+    without terms has no measures, so every contender that was found before it dominates it.
+    """
+    if not evidence.hits:
+        return ()
+    return (*evidence.hits, (b"", evidence.factor, 0.0))

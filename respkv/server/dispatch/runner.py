@@ -4,6 +4,10 @@ Most clients send one small command and wait for its reply. Such commands are co
 been read, and are then executed as if they were one pipeline. That saves about a tenth of the CPU time of a GET and a
 fifth of that of a SET. A long pipeline is executed in bursts of up to `BURST_COMMANDS` commands, so that other
 clients are served in between.
+
+A loop iteration calls `run_arrived`, which parses the input and sorts it into three groups: single reads, single
+writes, and everything else. The first two take the batched route together. The rest goes client by client through the
+connection's flow control to `execute`, which passes each burst to `execute_burst`.
 """
 
 from __future__ import annotations
@@ -84,7 +88,7 @@ class CommandRunner:
         self._timekeeper.failed(args, error)
 
     def repeat(self, connection: Connection, entry: QueuedReplies, args: list[bytes]) -> None:
-        """Executes a tentative script of `entry` again, because it was rolled back."""
+        """Resubmits a script of `entry` that was tried on one shard, and rolled back because it needed another."""
         self._planner.repeat(connection, entry, args)
 
     def is_congested(self, batch: QueuedReplies) -> bool:
@@ -103,7 +107,11 @@ class CommandRunner:
             self._writer.wake()
 
     def run_input_of(self, connection: Connection) -> None:
-        """Works like `run_arrived`, and also runs a parked read of `connection`."""
+        """Executes what `connection` has sent so far, without waiting for the next loop iteration.
+
+        It normally calls `run_arrived`, which also serves the other clients. A read of `connection` that waits for its
+        key to be fetched (`respkv.server.dispatch.batched.parked`) runs too.
+        """
         if connection.chunk and len(self.arrived) > ARRIVALS_MAX:  # the others wait for their loop iteration
             others, self.arrived = self.arrived, [connection]
             others.remove(connection)
@@ -117,6 +125,7 @@ class CommandRunner:
             self._run_parked()
 
     def _run_parked(self) -> None:
+        """Executes the reads that were set aside until their keys were fetched from disk, and are now due."""
         began_at, idle = self._now(), []
         for read in self._batched.parked.take_due():
             connection, _, args = read
@@ -180,7 +189,7 @@ class CommandRunner:
             for connection, parsed, size in others:  # in order of arrival: a PUBLISH must not overtake a SUBSCRIBE
                 self._submit(connection, parsed, size)
             stats.batched_s += self._now() - began_at
-            if stats.reads > self._latency.due:
+            if stats.reads > self._latency.due:  # `reads` counts socket reads, of which only a sample is timed
                 single = [*zip(readers, resolved, reads, strict=True), *writes, *parked.reads_of(arrived)]
                 self._latency.sample(single, others, began_at)
         if parked.due:
@@ -207,7 +216,7 @@ class CommandRunner:
             replies += self._read_if_cheap(islice(zip(connections, resolved, reads, strict=True), len(replies), None))
         budget.left_s -= self._now() - now
         for connection, args, reply in zip(connections, reads, replies, strict=True):
-            if reply is not None:
+            if reply is not None:  # None: the batched route has not taken the read
                 session = connection.session
                 session.last_at, session.last_args = now, args
                 if reply:
@@ -275,6 +284,7 @@ class CommandRunner:
         return commands
 
     def _drop(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
+        """Answers `commands` with an error instead of executing them (`Connection.drops_commands`)."""
         self._budget.stats.dropped += len(commands)
         error = encode(errors.dropped(), connection.session.protocol)
         connection.enqueue(PipelineBatch(connection, 0, [error] * len(commands), commands))
@@ -318,7 +328,11 @@ class CommandRunner:
         return commands[done:]
 
     def _fill(self, batch: PipelineBatch, resolved: list[KeyedCommand | None], until: float) -> KeyedCommand | None:
-        """Executes the batch's commands until one has to wait. Returns that one if it may block."""
+        """Executes or submits the batch's commands in order, until one has to wait or a time or size limit is reached.
+
+        Normally returns None. If it stops at a blocking command such as BLPOP, it returns that command, which the
+        caller submits apart from the batch.
+        """
         connection, replies, commands = batch.connection, batch.replies, batch.commands
         general, done, counted, reply_bytes = self._general, len(replies), 0, 0
         while not connection.closing:
@@ -343,7 +357,10 @@ class CommandRunner:
 
 
 def _needs_no_budget(commands: list[list[bytes]]) -> bool:
-    """True for a single command that is cheap, or that may block, because blocked clients keep their order."""
+    """Whether `commands` run even if this loop iteration's budget is spent.
+
+    A single cheap command does. So does a single blocking one, because clients must block in their order of arrival.
+    """
     return len(commands) == 1 and (is_cheap(commands[0]) or _may_block(commands[0]))
 
 
@@ -369,9 +386,9 @@ def _ends_execution(connection: Connection) -> bool:
 def _must_wait(connection: Connection, count: int) -> bool:
     """Returns whether `count` new commands of a client that has commands in flight must wait.
 
-    They wait for a tentative script, because they could overtake its repetition. They also wait if they would exceed
-    the limit on commands in flight. That limit counts commands, not bursts, so a few short pipelines may be in flight
-    together.
+    They wait if they would exceed the limit on commands in flight. That limit counts commands, not bursts, so a few
+    short pipelines may be in flight together. They also wait behind a tentative script, which is tried on one shard:
+    if it needs another, it is resubmitted, and they would then run before it.
     """
     if any(map(_IS_TENTATIVE, connection.reply_queue)):
         return True

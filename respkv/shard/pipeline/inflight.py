@@ -1,27 +1,32 @@
-"""Tracks each batch of one shard until it has one of three outcomes:
+"""Tracks each batch of one shard until its outcome is known, and retries it if it was certainly not applied.
 
-- Applied: its Raft log entry was applied on this node, or the leader reports that it was.
-- Not applied: it was never proposed, or was refused, or an entry of a later term was applied first. The batch is
-  retried until its deadline; then its clients get `-CLUSTERDOWN`. They get it at once if slots have moved since the
-  batch was routed, or if a batch that had to follow it may have been applied, because a retry would reorder writes.
-  The latter does not apply to a batch that `is_repeatable`.
-- Unknown at the deadline: its clients get `-TIMEOUT`. The batch is never retried. If a caller has `on_overdue`, it
-  stays in flight as an *overdue* batch, until that caller can be told whether it was applied.
+A new batch is queued. On the leader it then becomes part of a `Proposal`, and completes when that entry commits. On any
+other node it becomes a `ForwardedBatch`, and completes when the leader responds, or when the local replica applies its
+entry, which also has the replies.
 
-A batch is held, queued, part of a `Proposal` on the leader, or a `ForwardedBatch` on any other node. A forwarded batch
-learns its outcome from the leader's response, from the local log, or by an outcome query
-(`respkv.shard.pipeline.outcome_client`). Its state (`Awaiting`) names the sources on which it can still rely.
+After a leader change, the node waits until it has applied an entry of the new term. A batch of an earlier term that has
+not completed by then can never commit, so `resolve_older` queues it again. `docs/internals/clients.md` has the steps.
+
+A batch ends in one of three ways:
+
+- Applied: its clients get their replies.
+- Not applied: it is retried until its deadline, and then its clients get `-CLUSTERDOWN`.
+- Unknown at the deadline: its clients get `-TIMEOUT`, and it is never retried.
+
+In the table, the upper-case states (`Awaiting`) say where a forwarded batch can still learn its outcome: from the
+leader's RESPONSE, from the local LOG, or by a QUERY of other replicas (`respkv.shard.pipeline.outcome_client`). A held
+batch is costly, and waits for its turn before it is queued (`respkv.shard.pipeline.turns`).
 
 | state             | event                                             | next state                           |
 | ----------------- | ------------------------------------------------- | ------------------------------------ |
 | held              | it gets its turn                                  | queued                               |
 |                   | deadline, or dropped                              | not applied                          |
 | queued            | executed and proposed                             | proposed                             |
-|                   | executed ahead, and it changed nothing            | proposed, with the last entry        |
+|                   | it ran ahead of entries, and changed nothing      | proposed, with the last of them      |
 |                   | it turns out to be costly                         | held                                 |
 |                   | sent by a node that follows its log               | RESPONSE_OR_LOG                      |
-|                   | sent with the leader's position                   | RESPONSE_OR_QUERY                    |
-|                   | sent with neither, to an older release            | RESPONSE                             |
+|                   | sent by another node, which can query             | RESPONSE_OR_QUERY                    |
+|                   | the same, but the leader is too old for queries   | RESPONSE                             |
 |                   | deadline                                          | not applied                          |
 | proposed          | its entry is committed                            | applied                              |
 |                   | another entry, or one of a later term, is applied | queued                               |
@@ -43,13 +48,27 @@ learns its outcome from the leader's response, from the local log, or by an outc
 |                   | an entry of a later term is applied               | queued                               |
 | LOG_OR_QUERY      | the log cannot tell                               | QUERY                                |
 
-The log cannot tell once it is replaced by a snapshot or removed, or if the replies were too large for the entry.
-Entries can overtake the invalidations, events and holds that precede a response. While writes are observed, and for
-scripts, the replies in the log therefore lead to RESPONSE too, and are used in place of an unknown outcome.
-The same holds for a batch that shares a client with one in that state, and if the log omits the reply to a read
-(`respkv.shard.pipeline.logged_replies`).
-A batch that another node forwarded here is refused instead of queued again, so that its sender retries it.
-Fewer replies than commands mean that the leader has cut the batch (`MayCut`); the other commands are queued again.
+"The log cannot tell" means that it was replaced by a snapshot or removed, or that the replies were too large for the
+entry.
+
+Exceptions to the retry:
+
+- A batch that another node forwarded here is refused instead of queued again, and that node retries it.
+- A batch fails at once with `-CLUSTERDOWN` if slots have moved since it was routed.
+- It also does if a batch that had to follow it may have been applied, because a retry would reorder writes. A batch of
+  reads that `is_repeatable` is retried even then.
+- A leader may answer only the first commands of a slow batch (`MayCut`). The others are queued again.
+- Scripts are not always retried, since they may have made the leader fail (`_protect_next_leader`).
+- If a caller has `on_overdue`, a batch that has timed out stays in flight as an *overdue* batch, until that caller can
+  be told whether it was applied.
+
+Sometimes a batch whose replies are in the local log still waits for the response (state RESPONSE), and uses the logged
+replies only if that is lost:
+
+- It has a script, or writes cause invalidations or keyspace events. The leader sends messages about these before its
+  response, and the client must not get its reply first. A log entry can overtake them.
+- An earlier batch of one of its clients waits in that state, and replies must keep their order.
+- The log omits the reply to a large read (`respkv.shard.pipeline.logged_replies`).
 """
 
 from __future__ import annotations
@@ -147,7 +166,7 @@ class ForwardedBatch:
     awaiting: Awaiting
     lateness: Lateness = Lateness.ON_TIME
     is_overtaken: bool = False  # a later batch that had to follow it may have been applied
-    logged_replies: list[Any] | None = None  # it was applied, but awaits the response
+    logged_replies: list[Any] | None = None  # from its entry; used if the response is lost
 
     @property
     def batches(self) -> list[ClientBatch]:
@@ -177,7 +196,7 @@ class ForwardedBatch:
 
     @property
     def is_turn(self) -> bool:
-        """Whether the leader knows it as a turn, and so lets later batches overtake it."""
+        """Whether the leader was told that it is a turn of costly commands, which later batches may overtake."""
         return self.batch.may_be_cut and self.batch.turn_s > 0
 
     @property
@@ -291,8 +310,9 @@ class InFlightBatches:
     def has_capacity(self, term: int, in_flight: int, batched_bytes: int) -> bool:
         """Whether another batch may go to the leader of `term` while `in_flight` batches await their outcome.
 
-        Their number is limited. Also, at least as many bytes must be waiting as are in flight, because a Raft entry has
-        a high fixed cost. `batched_bytes` is the size of the batch that is still collecting writes.
+        The first batch goes at once. Further ones, up to `IN_FLIGHT_MAX`, go only if at least as many bytes are waiting
+        as are in flight, because a Raft entry has a high fixed cost. Batches that are held or known to be slow count as
+        neither. `batched_bytes` is the size of the open batch.
 
         If the term is unknown (-1), the limit is one: the receiver could refuse a batch, be elected and accept the
         next.
@@ -394,7 +414,10 @@ class InFlightBatches:
     # -- forwarded batches
 
     def forwarded(self, request: int, leader: str, term: int, sent_after: int) -> None:
-        """Notes that the first queued batch was sent to `leader`. `sent_after` is from that node's position, or -1."""
+        """Notes that the first queued batch was sent to `leader`.
+
+        `sent_after` is a log index that the leader has reported, after which a query would search; -1 if there is none.
+        """
         if self._leadership.follows_log:
             awaiting, sent_after = Awaiting.RESPONSE_OR_LOG, self._leadership.applied
         else:
@@ -419,7 +442,7 @@ class InFlightBatches:
         forward.awaiting = Awaiting.LOG_OR_QUERY
 
     def leader_gave_up(self, forward: ForwardedBatch) -> bool:
-        """Keeps a batch whose outcome its leader does not know as overdue, if possible. Returns whether it did."""
+        """Handles a leader's response that the outcome is unknown. Returns whether the batch is kept as overdue."""
         if not self._keep_forwarded(forward):
             return False
         self._overtake_earlier(forward)
@@ -445,7 +468,7 @@ class InFlightBatches:
             self.answered(self.remove_forwarded(request), replies)
 
     def answered(self, forward: ForwardedBatch, replies: list[Any]) -> None:
-        """Completes a removed batch. If the leader has cut it, the commands without a reply are queued again."""
+        """Completes a batch that was removed from `forwards`. Commands that the leader left out are queued again."""
         batch = forward.batch
         if len(replies) < len(batch.sinks):
             if forward.is_overdue:  # later commands of its senders have not waited for it
@@ -484,9 +507,10 @@ class InFlightBatches:
         return replies is not None
 
     def reported_possibly_applied(self, request: int, replies: list[Any] | None, *, omits_reply: bool) -> bool:
-        """Handles a batch that a query did not rule out. Returns whether the query's `replies` have completed it.
+        """Handles a query's report that a batch was, or may have been, applied. Returns whether it is now complete.
 
-        If one is omitted and the response may still arrive, they are kept in case it does not.
+        It is completed with `replies`, if the report has them. But if the log has omitted one of them and the leader's
+        response may still arrive, the batch waits for that, and keeps `replies` in case it is lost.
         """
         for number, earlier in self.forwards.items():
             if number < request and number not in self.forwards[request].batch.may_overtake:
@@ -524,10 +548,10 @@ class InFlightBatches:
     def _overtake_earlier(self, forward: ForwardedBatch) -> None:
         """Notes that `forward` may have been applied, so the earlier batches that it had to follow cannot be retried.
 
-        That includes those whose link is up, because log entries overtake a large response.
+        That includes batches that still expect a response: a large response can arrive after later log entries.
         """
         for number, earlier in self.forwards.items():
-            if earlier is forward:  # a batch of reads that was sent after it has a lower sequence too
+            if earlier is forward:  # stop here: a batch of reads that was sent later can have a lower `sequence`
                 break
             if earlier.batch.sequence < forward.batch.sequence and number not in forward.batch.may_overtake:
                 earlier.is_overtaken = True

@@ -90,7 +90,7 @@ class Bitcask(KeydirQueries):
         path: the directory, which is created if it is missing.
         buckets: the number of tables in the keydir. It is not stored, so it may differ at each opening.
         bucket_of: maps a key to its bucket, `0 <= bucket < buckets`; by default its crc32 modulo `buckets`.
-        hidden: the hidden buckets, as a range or as a count from the end.
+        hidden: the buckets whose keys are neither counted nor listed: a range, or a number of buckets at the end.
         groups: ranges of buckets that can be cleared together (`Batch.clear`). Once a group has been cleared, the
             directory must be opened with the same groups, or `UnknownGroup` is raised.
         segment_bytes: the size at which a new data file is started; a larger batch gets a larger file.
@@ -99,9 +99,12 @@ class Bitcask(KeydirQueries):
         cache_bytes: memory for caching strings that were read (`respkv.storage.cache`).
         pause: called between slices of the work of opening the directory; it may sleep to limit the CPU usage.
         on_damage: called with each corruption that is detected after opening, before `Damaged` is raised.
-        repairs_files: keep key logs, open corrupt files whose keys are known, and repair them (`corrupt_files`).
-        required_index: the index after which the caller can commit the batches again (see `lost_frames`).
-        unpacked_keys_max: returns the current number of keys above which the keydir is packed; by default a million.
+        repairs_files: keep a second copy of each file's keys (`key_log`), so that a corrupt file can still be opened,
+            and `maintain` can repair it.
+        required_index: the caller can commit the batches after this index again, so the directory may be opened
+            although it has lost some of them (`lost_frames`).
+        unpacked_keys_max: returns the current number of keys above which the keydir is packed into flat arrays to save
+            memory; by default a million.
         tunables: internal limits, which only tests change.
 
     Raises `Locked` if the directory is already open, `WrongEngine` if another engine wrote it, `Damaged` if its data is
@@ -174,7 +177,7 @@ class Bitcask(KeydirQueries):
     def _start(self, recovery: Recovery) -> None:
         self.files: list[DataFile] = recovery.files
         """The data files, oldest first; the last one is active. Callers must not modify this list."""
-        self.numbered = list(self.files)
+        self.numbered = list(self.files)  # by the file number in keydir locations; None if a number is free
         self._last_reused = -1
         self._track_expiries()
         self._salt = int.from_bytes(os.urandom(8), "little") if recovery.salt is None else recovery.salt
@@ -212,7 +215,7 @@ class Bitcask(KeydirQueries):
             self._maintenance.expect_dead()
 
     def appended_versions(self) -> Container[int]:
-        """The range of locations that the records of the last commit occupy."""
+        """The record versions of the last commit. In Bitcask, a record's version is its location."""
         number, start, end = self._appended
         return range(locate(number, start, 0), locate(number, end, 0))
 
@@ -409,7 +412,7 @@ class Bitcask(KeydirQueries):
     def _file_for(self, frame_bytes: int) -> DataFile:
         """Returns the active file, after starting a new one if a frame of this size does not fit."""
         active = self._active
-        # Keep room for the seal and a byte to truncate.
+        # Keep room for the seal and one more byte, so that sealing always shortens the preallocated file.
         if active.length + frame_bytes + FRAME_HEAD_BYTES >= active.size:
             active = self._roll_over(frame_bytes)
         return active
