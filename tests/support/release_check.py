@@ -28,6 +28,8 @@ from tests.support.variants import left_out_of_turn
 
 PRODUCT = ("respkv", "conf", "pyproject.toml", "tests/requirements.txt")
 ALWAYS_RUN = "tests/unit/test_docs.py::"  # it compares the manual with the whole repository
+# These variables would shrink the check. Make exports those of its command line.
+OVERRIDES = re.compile(r"AREA|CI_TARGETS|NIGHT|PYTEST_ADDOPTS|SIM_SEEDS|RESPKV_TEST_(SOAK_S|COLD_MB)")
 
 # A skip fails the check unless one of these patterns matches the start of "TARGET: REASON".
 PERMITTED_SKIPS = (
@@ -85,6 +87,8 @@ class ReleaseCheck:
         self._target: str = config.getoption("record_target")
         if self._record.stem != product_digest():
             raise pytest.UsageError("the product has changed during the release check; run the check again")
+        if names := [name for name in filter(OVERRIDES.fullmatch, os.environ) if os.environ[name]]:
+            raise pytest.UsageError(f"the release check must run whole; unset {', '.join(names)}")
         self._is_worker = hasattr(config, "workerinput")
         self._passed: dict[str, str] = config.workerinput["passed"] if self._is_worker else self._read_passed()
         self._reports: dict[str, list[pytest.TestReport]] = {}

@@ -16,6 +16,7 @@ from collections.abc import Iterable
 import pytest
 
 NIGHTS = 7  # after this many, every campaign has run
+LATEST_RELEASE = "1678ce0"
 RELEASE_CASES = 3
 RELEASE_CASES_OF_PROCESSES = 1
 PROCESS_SUITES = ("tests/released/", "tests/crash/", "tests/compat/", "tests/integration/", "tests/libraries/")
@@ -33,7 +34,10 @@ def mark_variants(items: list[pytest.Item]) -> None:
 
 
 def left_out_of_turn(items: list[pytest.Item], turn: int, *, is_nightly: bool = False) -> set[pytest.Item]:
-    """Returns the campaigns that the release check or the nightly run leaves out. Every planted bug is kept."""
+    """Returns the campaigns that the release check or the nightly run leaves out.
+
+    Every planted bug is kept, and every case with the latest release, because users upgrade from that.
+    """
     left_out = set()
     variants = (
         item for item in items if item.get_closest_marker("campaign") and not item.get_closest_marker("mutation")
@@ -42,7 +46,7 @@ def left_out_of_turn(items: list[pytest.Item], turn: int, *, is_nightly: bool = 
         default = RELEASE_CASES_OF_PROCESSES if cases[0].nodeid.startswith(PROCESS_SUITES) else RELEASE_CASES
         count = math.ceil(len(cases) / NIGHTS) if is_nightly else _counts(cases[0]).get("release", default)
         left_out |= _left_out(cases, count, turn)
-    return left_out
+    return {case for case in left_out if LATEST_RELEASE not in case.callspec.id}
 
 
 def _by_test(items: Iterable[pytest.Item]) -> Iterable[list[pytest.Item]]:

@@ -165,3 +165,9 @@ def test_a_change_to_the_product_during_the_check_fails_it(repository: Repositor
     repository.write("tests/test_b.py", "def test_b(): open('respkv/node.py', 'w').write('fixed = True')")
     repository.check("RELEASE_TARGETS=one other", passes=False)
     assert "the product has changed during the release check" in repository.output
+
+
+@pytest.mark.parametrize("variable", ["AREA=tests/unit", "RESPKV_TEST_SOAK_S=1", "SIM_SEEDS=1"])
+def test_a_variable_that_would_shrink_the_check_fails_it(repository: Repository, variable: str) -> None:
+    assert repository.check(variable, passes=False) == set()
+    assert "must run whole" in repository.output

@@ -6,8 +6,9 @@ from itertools import product
 
 import pytest
 
+from tests.released.version import _CLUSTER_VERSIONS
 from tests.support.cluster import ROOT, environment
-from tests.support.variants import most_diverse
+from tests.support.variants import LATEST_RELEASE, most_diverse
 
 
 def test_the_kept_cases_cover_every_value_of_every_parameter():
@@ -56,3 +57,10 @@ def test_each_run_takes_its_count_of_the_cases_and_seven_nights_take_all(collect
 def test_the_release_check_keeps_every_planted_bug(collect):
     (ci,), releases, _ = collect("mutation", "parametrize('case', range(10))")
     assert (len(ci), len(releases[0])) == (0, 10)
+
+
+@pytest.mark.slow
+def test_the_release_check_keeps_every_case_with_the_latest_release(collect):
+    _, releases, _ = collect("campaign", "sample(release=1)", f"parametrize('case', {list(_CLUSTER_VERSIONS)})")
+    assert [len(each - {LATEST_RELEASE}) for each in releases] == [1, 1]
+    assert list(_CLUSTER_VERSIONS)[-1] in releases[0] & releases[1]
