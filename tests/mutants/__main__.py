@@ -171,10 +171,13 @@ def main(arguments: Iterable[str]) -> int:
     parser.add_argument("--count", type=int, default=100, help="the size of the sample")
     parser.add_argument("--cap", type=float, default=60, help="the CPU seconds after which a mutant has survived")
     parser.add_argument("--file-cap", type=float, default=600, help="the CPU seconds of tests to use from each file")
+    parser.add_argument("--since", metavar="COMMIT", help="mutate the lines of respkv/shard changed since this commit")
     parser.add_argument("--only", default="", help="a regular expression that selects mutants of the sample by name")
     parser.add_argument("tests", nargs="*", default=TESTS, help="files or folders, instead of the usual ones")
     options = parser.parse_args(arguments)
-    mutants = [each for each in sample(options.seed, options.count) if re.search(options.only, each.name)]
+    mutants = [
+        each for each in sample(options.seed, options.count, options.since) if re.search(options.only, each.name)
+    ]
     runner = Runner(mutants, options.cap, options.file_cap)
     flags = ["-qq", "--disable-warnings", "--tb=no", "-p", "no:cacheprovider", "-m", "not campaign"]
     return pytest.main([*flags, *options.tests], plugins=[runner])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import random
 import re
+import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -67,9 +68,17 @@ class Mutant:
     diff: str
 
 
-def sample(seed: int, count: int) -> list[Mutant]:
-    """Returns mutants at `count` positions. A smaller sample of the same seed is a prefix of a larger one."""
-    rng, positions = random.Random(seed), [position for path in SOURCES for position in _positions(path)]
+def sample(seed: int, count: int, since: str | None = None) -> list[Mutant]:
+    """Returns mutants at `count` positions. A smaller sample of the same seed is a prefix of a larger one.
+
+    With the commit `since`, they are in the lines of `respkv/shard` that have changed since then.
+    """
+    rng = random.Random(seed)
+    if since is None:
+        positions = [position for path in SOURCES for position in _positions(path)]
+    else:
+        changed = _changed_lines(since).items()
+        positions = [each for path, lines in changed for each in _positions(path) if each[1].start_pos[0] in lines]
     rng.shuffle(positions)
     mutants = []
     for path, node, changes in positions:
@@ -78,6 +87,17 @@ def sample(seed: int, count: int) -> list[Mutant]:
         if len(mutants) == count:
             break
     return mutants
+
+
+def _changed_lines(since: str) -> dict[Path, set[int]]:
+    changed = {}
+    diff = subprocess.check_output(["git", "diff", "-U0", "--no-prefix", since, "--", "respkv/shard/*.py"], text=True)
+    for line in diff.splitlines():
+        if line.startswith("+++ "):
+            lines = changed.setdefault(Path(line[4:]), set())
+        elif hunk := re.match(r"@@ \S+ \+(\d+)(?:,(\d+))?", line):
+            lines.update(range(int(hunk[1]), int(hunk[1]) + int(hunk[2] or 1)))
+    return {path: lines for path, lines in changed.items() if lines}
 
 
 def _positions(path: Path) -> Iterator[tuple]:
