@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
@@ -54,47 +53,55 @@ class LargeReads:
         on_corruption: called with a read whose value turns out to be corrupt.
     """
 
-    def __init__(self, on_corruption: Callable[[Read, Damaged], None]) -> None:
+    def __init__(self, backlog: Backlog, on_corruption: Callable[[Read, Damaged], None]) -> None:
+        self._backlog = backlog
         self._on_corruption = on_corruption
-        self._reads: deque[tuple[Read, LargeValueReader]] = deque()
-        self._pieces: Iterator[bytes] = iter(())
+        self._reads: list[tuple[Read, LargeValueReader]] = []
         self.senders: list[object] = []  # of `_reads`
+        self._current: tuple[int, Iterator[bytes]] | None = None  # its position in `_reads`, and its further pieces
         self._parts: list[bytes] = []
 
     def __bool__(self) -> bool:
         return bool(self._reads)
 
     def add(self, read: Read, value: LargeValueReader) -> None:
-        if not self._reads:
-            self._pieces = iter(value)
         self._reads.append((read, value))
         self.senders.append(read.sender)
 
-    def may_advance(self, backlog: Backlog) -> bool:
-        """False while the current value is for another node, whose link has no room for it.
-
-        That node may have a large value in each of its requests, and a link that buffers too much is closed.
-        """
-        read, value = self._reads[0]
-        client = read.caller.client_of(read.token)
-        return not (isinstance(client, str) and overflows(backlog.undelivered_bytes(client), value.value_bytes))
-
-    def advance(self) -> None:
-        """Reads the next pieces of the current value, and answers its GET once it is complete."""
-        read, value = self._reads[0]
+    def advance(self) -> bool:
+        """Reads the next pieces of a value, and answers its GET once it is complete. Returns False if all must wait."""
+        if self._current is None:
+            self._current = self._next()
+        if self._current is None:
+            return False
+        at, pieces = self._current
+        read, value = self._reads[at]
         corruption: Damaged | None = None
         try:
-            self._parts += islice(self._pieces, READ_PIECES)
+            self._parts += islice(pieces, READ_PIECES)
         except Damaged as error:
             corruption = error
         if corruption is None and sum(map(len, self._parts)) < value.value_bytes:
-            return
-        parts, self._parts = self._parts, []
-        self._reads.popleft()
-        del self.senders[0]
-        if self._reads:
-            self._pieces = iter(self._reads[0][1])
+            return True
+        parts, self._parts, self._current = self._parts, [], None
+        del self._reads[at], self.senders[at]
         if corruption is not None:
             self._on_corruption(read, corruption)
         else:
             read.answer(LargeBulk(value.value_bytes, parts))
+        return True
+
+    def _next(self) -> tuple[int, Iterator[bytes]] | None:
+        """Selects the oldest read, except those of a node whose link has no room for its oldest value.
+
+        That node may have a large value in each of its requests, and a link that buffers too much is closed.
+        """
+        full = set()
+        for at, (read, value) in enumerate(self._reads):
+            client = read.caller.client_of(read.token)
+            if not isinstance(client, str):
+                return at, iter(value)
+            if client not in full and not overflows(self._backlog.undelivered_bytes(client), value.value_bytes):
+                return at, iter(value)
+            full.add(client)
+        return None

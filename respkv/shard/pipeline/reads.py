@@ -177,7 +177,7 @@ class Reads:
         self._wake_reads = wake_reads
         self._has_intact_copy = has_intact_copy
         self._peer_protocol = peer_protocol
-        self._large_reads = LargeReads(self._on_corruption)
+        self._large_reads = LargeReads(backlog, self._on_corruption)
         self._asked_at = float("-inf")
         self._large_replies_until = float("-inf")
 
@@ -367,8 +367,7 @@ class Reads:
 
     def advance_large(self) -> None:
         """Reads the next pieces of a large value, if one is being read."""
-        if self._large_reads and self._large_reads.may_advance(self._backlog):
-            self._large_reads.advance()
+        if self._large_reads and self._large_reads.advance():
             self._wake()
 
     def serve(self, group: Group) -> None:

@@ -183,4 +183,5 @@ def test_the_leader_reads_a_large_value_only_when_its_link_has_room():
         with full_link():
             client = sim.send("b", "GET large")
             assert not client.socket.wait(0.1)
+            assert sim.send("a", "GET large").outcome(within_s=0.1) == VALUE
         assert client.outcome(within_s=0.5) == VALUE

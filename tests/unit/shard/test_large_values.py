@@ -13,6 +13,7 @@ import pytest
 
 from respkv.raft import chunking
 from respkv.raft.journal import Journal
+from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.pending_read import LargeReads
 from respkv.shard.protocol import large_values
 from respkv.storage import Bitcask
@@ -124,7 +125,7 @@ def test_corruption_is_reported_even_after_the_file_was_closed(tmp_path: Path, e
     writable = finished.open("r+b")
     reported: list[Damaged] = []
     corrupted: list[Damaged] = []
-    reads = LargeReads(lambda read, error: corrupted.append(error))
+    reads = LargeReads(Backlog(), lambda read, error: corrupted.append(error))
     for _ in range(2):
         found = cask.read_long(b"long", cask.bucket_of(b"long"), 5000)
         assert found is not None
@@ -163,12 +164,12 @@ def test_large_values_are_read_in_order_and_a_corrupt_one_is_left_to_other_repli
     corrupted: list[Any] = []
 
     class RecordingCaller:
-        sender = ""
+        sender, caller, token = "", Mock(), 0
 
         def answer(self, value: Any) -> None:
             answers.append(value.parts)
 
-    reads = LargeReads(lambda read, error: corrupted.append(error))
+    reads = LargeReads(Backlog(), lambda read, error: corrupted.append(error))
     for value in (Value([b"12", b"34"]), Bad(), Value([b"5678"])):
         reads.add(RecordingCaller(), value)  # type: ignore[arg-type]
     for _ in range(3):
