@@ -1,6 +1,6 @@
 """Chooses the shard that executes a command with keys on several shards, and copies the other keys there.
 
-A command's *sources* are the keys that it reads. Its *home* is the shard of the key that it writes, or else of its
+A command's *sources* are the keys that it reads. Its *primary shard* is that of the key that it writes, or else of its
 first key. It runs there, unless another shard has large sources of which the result may need only a part.
 
 The first request to a shard both measures its sources and copies them if they are small, so that small sources need no
@@ -45,9 +45,9 @@ STORE_EVENTS: Final = {
 
 
 def with_copies(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
-    """Executes a command on its home, with copies of those of `keys` that belong to other shards."""
-    home = _home(shards, _destination(spec, args), keys)
-    return execute_on(shards, home, args, keys, _copy(shards, _elsewhere(shards, home, keys)))
+    """Executes a command on its primary shard, with copies of those of `keys` that belong to other shards."""
+    primary = _primary_shard(shards, _destination(spec, args), keys)
+    return execute_on(shards, primary, args, keys, _copy(shards, _elsewhere(shards, primary, keys)))
 
 
 def execute_on(shards: Shards, shard: int, args: list[bytes], keys: Sequence[bytes], copies: list[Copy]) -> Deferred:
@@ -56,24 +56,24 @@ def execute_on(shards: Shards, shard: int, args: list[bytes], keys: Sequence[byt
 
 
 def at_largest_source(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
-    """Executes a read or a command of `STORE_EVENTS` on the shard whose sources are the largest, or on its home."""
+    """Executes a read or a command of `STORE_EVENTS` on the shard of its largest sources, or its primary shard."""
     destination = _destination(spec, args)
-    home = _home(shards, destination, keys)
+    primary = _primary_shard(shards, destination, keys)
     sources = by_shard(shards, (args[at] for at, access in keys_and_access(spec, args) if access[0] == "RO"))
-    own = sources.pop(home, [])
+    own = sources.pop(primary, [])
     copies, sizes = _copy_small(shards, sources)
     large = {shard: sources[shard] for shard in sizes}
-    if not large or shards.protocol_of(home) < RESULTS_SINCE_PROTOCOL:
-        return execute_on(shards, home, args, keys, _copy(shards, large, copies))
+    if not large or shards.protocol_of(primary) < RESULTS_SINCE_PROTOCOL:
+        return execute_on(shards, primary, args, keys, _copy(shards, large, copies))
 
     largest = max(sizes, key=sizes.__getitem__)
-    # Half, because the result may be as large as the home's sources, and travels too.
+    # Half, because the result may be as large as the primary shard's sources, and travels too.
     bytes_max = min(sizes[largest] // 2, shards.copied_bytes_max)
-    offered = shards.submit(home, step_args(CopyIfSmall(own, bytes_max)))  # even without keys, to fix the home's node
+    offered = shards.submit(primary, step_args(CopyIfSmall(own, bytes_max)))  # even without keys, to fix its node
     if own:
         shards.wait()
         if isinstance(own_copies := reply_of(offered), int):
-            return execute_on(shards, home, args, keys, _copy(shards, large, copies))
+            return execute_on(shards, primary, args, keys, _copy(shards, large, copies))
         copies += map(tuple, own_copies)
     del large[largest]
     copies = _copy(shards, large, copies)
@@ -84,14 +84,14 @@ def at_largest_source(shards: Shards, spec: Spec, args: list[bytes], keys: Seque
     computed = shards.submit(largest, step_args(ComputeResult(copies, absent, args, destination)))
     shards.wait()
     reply, payload, missed = reply_of(computed)
-    # After an error too the home gets the command, so that a full disk takes precedence as on one shard.
+    # After an error too the primary shard gets the command, so that a full disk takes precedence as on one shard.
     event = None if isinstance(reply, RespError) else STORE_EVENTS[spec.name]
-    stored = shards.submit(home, step_args(StoreResult(destination, event, payload, missed), args))
+    stored = shards.submit(primary, step_args(StoreResult(destination, event, payload, missed), args))
     return lambda: stored() or reply
 
 
 def sort(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
-    """Executes SORT or SORT_RO on its home, with copies of the keys that its patterns refer to."""
+    """Executes SORT or SORT_RO on its primary shard, with copies of the keys that its patterns refer to."""
     if indirect_key_option(spec, args) is None:
         return at_largest_source(shards, spec, args, keys)
     derived = submit_for(shards, keys[0], step_args(IndirectKeys(args)))
@@ -100,31 +100,35 @@ def sort(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -
         return with_copies(shards, spec, args, [*keys, *reply_of(derived)])
     weights = submit_for(shards, keys[0], step_args(IndirectKeys(weighing)))
     shards.wait()
-    home = _home(shards, _destination(spec, args), keys)
-    return _sort_by_weights(shards, home, args, [*keys, *reply_of(weights)], reply_of(derived))
+    primary = _primary_shard(shards, _destination(spec, args), keys)
+    return _sort_by_weights(shards, primary, args, [*keys, *reply_of(weights)], reply_of(derived))
 
 
-def _sort_by_weights(shards: Shards, home: int, args: list[bytes], keys: list[bytes], derived: list[bytes]) -> Deferred:
+def _sort_by_weights(
+    shards: Shards, primary: int, args: list[bytes], keys: list[bytes], derived: list[bytes]
+) -> Deferred:
     """Executes a SORT whose LIMIT can be applied only with `keys`, which include those that BY refers to.
 
-    `derived` has the keys for BY and GET of all elements. If those for GET are large, the home sorts twice: first to
-    find out which of them it needs.
+    `derived` has the keys for BY and GET of all elements. If those for GET are large, the primary shard sorts twice:
+    first to find out which of them it needs.
     """
     named = set(keys)
-    wanted = _elsewhere(shards, home, (key for key in derived if key not in named))
-    weights = [shards.submit(shard, step_args(CopyOut(own))) for shard, own in _elsewhere(shards, home, keys).items()]
+    wanted = _elsewhere(shards, primary, (key for key in derived if key not in named))
+    weights = [
+        shards.submit(shard, step_args(CopyOut(own))) for shard, own in _elsewhere(shards, primary, keys).items()
+    ]
     few = {shard: own for shard, own in wanted.items() if len(own) <= _MEASURED_KEYS_MAX}
     copies, sizes = _copy_small(shards, few)
     copies = _checked_copies(shards, weights, copies)
     large = {shard: own for shard, own in wanted.items() if shard in sizes or shard not in few}
-    absent = _absent(shards, home, keys, copies) if large else []
-    if large and shards.protocol_of(home) >= RESULTS_SINCE_PROTOCOL:
-        selected = shards.submit(home, step_args(SelectedKeys(copies, absent, args)))
+    absent = _absent(shards, primary, keys, copies) if large else []
+    if large and shards.protocol_of(primary) >= RESULTS_SINCE_PROTOCOL:
+        selected = shards.submit(primary, step_args(SelectedKeys(copies, absent, args)))
         shards.wait()
         derived = reply_of(selected)
-        missing = _elsewhere(shards, home, (key for key in derived if key not in named))
+        missing = _elsewhere(shards, primary, (key for key in derived if key not in named))
         large = {shard: own for shard, own in missing.items() if shard in large}
-    return execute_on(shards, home, args, [*keys, *derived], _copy(shards, large, copies))
+    return execute_on(shards, primary, args, [*keys, *derived], _copy(shards, large, copies))
 
 
 def _destination(spec: Spec, args: list[bytes]) -> bytes | None:
@@ -132,7 +136,7 @@ def _destination(spec: Spec, args: list[bytes]) -> bytes | None:
     return written[-1] if written else None
 
 
-def _home(shards: Shards, destination: bytes | None, keys: Sequence[bytes]) -> int:
+def _primary_shard(shards: Shards, destination: bytes | None, keys: Sequence[bytes]) -> int:
     return shards.shard_of(keys[0] if destination is None else destination)
 
 

@@ -344,7 +344,7 @@ def _compute_result(local: LocalShard, db: Db, step: ComputeResult) -> Reply:
         missed: list[Reply] = [*filterfalse(db.exists, lookup_keys(resolve(step.command), step.command))]
         reply = local.run(sent_by(db.number, b"", step.command))
         if isinstance(reply, RespError):
-            return [reply, None, []]
+            return reply if reply.is_oversize else [reply, None, []]  # the former aborts the transaction
         payload = payload_of(db, step.destination)
     check_copied(len(payload or b""), db.tunables.cross_shard_copy_bytes_max)
     return [reply, payload, missed]

@@ -145,3 +145,12 @@ def test_a_transaction_applies_nothing_if_the_replies_of_one_participant_exceed_
     node.client.set(node.b, "v" * 200_000)
     assert node.send("MULTI", f"INCR {node.c}", *[f"GET {node.b}"] * 3, "EXEC").outcomes()[-1] == "ERR"
     assert node.client.keys() == [node.b]
+
+
+@pytest.mark.parametrize("command", ["SINTERSTORE {to} {big} {big}", "SORT {big} STORE {to}"])
+def test_an_oversized_result_aborts_its_transaction_on_the_shard_of_its_source(node: Node, command: str) -> None:
+    node.client.sadd(node.b, *range(30_000))
+    transaction = node.client.pipeline().incr(node.a).execute_command(*command.format(to=node.c, big=node.b).split())
+    with pytest.raises(redis.ResponseError, match="reply exceeds maximum"):
+        transaction.execute()
+    assert node.client.keys() == [node.b]
