@@ -36,6 +36,12 @@ class RoundLoad:
         self._average_s = max(tunables.placement_lasting_s, tunables.placement_sample_every_s)
         self._per_s = 0.0  # at `requested_at`
         self._commands = 0  # since then
+        self._age_min_s = tunables.placement_sample_every_s
+        self._began_at = NEVER
+
+    def start_over(self, now: float) -> None:
+        """Forgets the past, on a node that has become the coordinator and so has missed the earlier requests."""
+        self._per_s, self._began_at = 0.0, now
 
     def add(self, coordinator: str, is_first: bool) -> None:
         """Counts a request. `is_first` is as in `Execute`."""
@@ -46,8 +52,12 @@ class RoundLoad:
         """Adds the counted requests to the average, or drops them unless leaders `may_gather`. Call it at each tick."""
         commands, self._commands = self._commands, 0
         if commands and may_gather:
-            self._per_s, self.requested_at = min(self.per_s(now) + commands / self._average_s, PER_S_MAX), now
+            self._per_s, self.requested_at = min(self._decayed(now) + commands / self._average_s, PER_S_MAX), now
 
     def per_s(self, now: float) -> float:
-        """Returns the average, in commands per second."""
+        """Returns the average in commands per second. It covers only the time since `start_over`."""
+        age_s = max(now - self._began_at, self._age_min_s)
+        return self._decayed(now) / -math.expm1(-age_s / self._average_s)
+
+    def _decayed(self, now: float) -> float:
         return self._per_s * math.exp((self.requested_at - now) / self._average_s)

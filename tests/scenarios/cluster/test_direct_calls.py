@@ -9,13 +9,13 @@ from unittest.mock import patch
 import pytest
 import redis
 
-from respkv.shard.cross_shard.messages import Execute, Executed, Failed, ReplySizes
+from respkv.shard.cross_shard.messages import Execute, Executed, Failed, ReplySizes, Unavailable
 from respkv.shard.cross_shard.participant import Participant
 from respkv.tunables import Tunables
-from tests.scenarios.cluster.rounds import Node
+from tests.scenarios.cluster.rounds import SET_ALL, Node
 from tests.sim import cold, slot_moves
 from tests.sim.cluster import Sim
-from tests.sim.executions import slow_down, slow_scripts
+from tests.sim.executions import ENDLESS, slow_down, slow_scripts
 from tests.sim.faults.degraded import degrade
 from tests.sim.members import NO_PLACEMENT
 
@@ -191,3 +191,20 @@ def test_the_writes_of_direct_calls_move_with_their_slot(gathered: Sim) -> None:
     assert client.eval(COUNT, 0, key, 3) == 6
     slot_moves.finish_move(sim)
     assert (sim.shard_of(key), client.eval(COUNT, 0, key, 3)) == (2, 9)
+
+
+@pytest.mark.parametrize("flaw", ["another round", "deposed", "new term"])
+def test_a_direct_call_needs_the_open_execution_of_its_round_on_a_current_leader(node: Node, flaw: str) -> None:
+    endless = node.send(["EVAL", SET_ALL + ENDLESS, 0, node.b])
+    round_id, participant = node.wait_for(Executed).round, node.service.participants[1]
+    group, declined = node.sim.replica("a", 1).group, []
+    assert participant.call(round_id, [[b"INCR", node.b.encode()]], 0) == [2]
+    with (
+        patch.object(group, "leader", flaw != "deposed"),
+        patch.object(type(group), "term", group.term + (flaw == "new term")),
+        patch.object(participant, "_send", lambda _node, message: declined.append(message)),
+    ):
+        assert participant.call(round_id + (flaw == "another round"), [[b"INCR", node.b.encode()]], 0) is None
+    assert [type(each) for each in declined] == [Unavailable]
+    node.client.script_kill()
+    assert ("killed" in str(endless.reply()), node.client.get(node.b)) == (True, None)

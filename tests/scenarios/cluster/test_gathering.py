@@ -127,6 +127,23 @@ def test_gathered_leaders_move_with_shard_0_once():
 
 
 @pytest.mark.slow
+def test_a_new_coordinator_keeps_the_leaders_under_a_light_load_of_scripts():
+    with Sim(shards=3) as sim:
+        (key,), client = sim.keys_of_shard(1), sim.client("c")
+
+        def load(seconds: int) -> None:
+            for _ in range(seconds * 5):
+                client.eval(COUNT, 0, 3, key)
+                sim.run(0.2)
+
+        load(75)
+        assert sim.leaders == "aac"
+        sim.transfer(0, "c")
+        load(20)
+        assert (sim.leaders, moves(sim)) == ("ccc", [(1, "a"), (1, "c")])
+
+
+@pytest.mark.slow
 def test_all_leaders_settle_on_the_node_of_the_clients():
     with Sim(shards=3, tunables=QUICK) as sim:
         clients = [Scripting(sim, "b", "s"), *(Reading(sim, "b", str(n)) for n in range(8))]
