@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from threading import Event, Thread
 from typing import Final
@@ -51,11 +52,12 @@ def _seconds(flag: str, text: str, least: str, most: str) -> float:
     return duration_us / 1e6
 
 
-def run_archiver(destination: str, url: str, schedule: Schedule, log_format: str) -> int:
+def run_archiver(destination: str, urls: Sequence[str], schedule: Schedule, log_format: str) -> int:
     """Once the archiver has started, this ends the process instead of returning."""
-    address, stop = address_of(url), Event()
+    address, *fallbacks = map(address_of, urls)
+    stop = Event()
     try:
-        archiver = Archiver(destination_of(destination, creates=True), address, schedule, stop)
+        archiver = Archiver(destination_of(destination, creates=True), address, schedule, stop, fallbacks=fallbacks)
     except DestinationError as error:
         print_error(error)
         return 1

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 from cyclopts import App, Parameter
 
 from respkv import suggestions
-from respkv.cli.connection import DEFAULT_URL, NO_TLS, TlsFlags, Url
+from respkv.cli.connection import DEFAULT_URL, LIST_HELP, NO_TLS, TlsFlags, Url
 from respkv.cli.credentials import AUTH_VARIABLE
 from respkv.cli.output import print_error, refuse, resolve_path_argument
 
@@ -18,7 +18,7 @@ RUN = """Backs up a cluster continuously, until SIGTERM or Ctrl-C.
 
 For example:
 
-    respkv backup run /mnt/backup --url 10.0.0.1:6379
+    respkv backup run /mnt/backup --url 10.0.0.1:6379,10.0.0.2:6379
     respkv backup run s3://bucket/prefix --url 10.0.0.1:6379 --retention 30d
 
 It stores a base copy, and then follows the log of every shard. While the
@@ -147,7 +147,7 @@ def _run(
     from respkv.cli import backup
 
     schedule = backup.schedule_of(retention, base_every, interval, shortens_now=shorten_now)
-    return backup.run_archiver(destination, tls.url(url), schedule, log_format)
+    return backup.run_archiver(destination, tls.urls(url), schedule, log_format)
 
 
 @backup.command(name="list", help=LIST)
@@ -192,7 +192,7 @@ def _forget(*, url: Url = DEFAULT_URL, tls: TlsFlags = NO_TLS) -> int:
     return backup.run_forget(tls.url(url))
 
 
-_URL = f"Any node of the cluster to load. The password can be given in {AUTH_VARIABLE}."
+_URL = f"Any node of the cluster to load. {LIST_HELP} The password can be given in {AUTH_VARIABLE}."
 _FUNCTIONS = "Include the function libraries. [default: unless --database or --match is given]"
 
 
@@ -248,7 +248,7 @@ def restore(
     if url is not None and follow:
         from respkv.cli import standby
 
-        return standby.run(request, tls.url(url), metrics_bind, metrics_port, log_format, resyncs=resync)
+        return standby.run(request, tls.urls(url), metrics_bind, metrics_port, log_format, resyncs=resync)
     if url is not None:
         return restore.run_to_cluster(request, tls.url(url), replaces=replace, keeps_existing=keep_existing)
     return restore.run_to_file(request, resolve_path_argument("--to", to or ""), replaces=replace)

@@ -17,10 +17,11 @@ from respkv.address import HostPort
 from respkv.admin.client import ClientError
 from respkv.admin.tls import move_to_environment
 from respkv.cli import backup_commands, change_commands, node_commands
-from respkv.cli.connection import DEFAULT_URL, NO_SOURCE_TLS, NO_TLS, TLS_HELP, SourceTlsFlags, TlsFlags, Url
+from respkv.cli.connection import DEFAULT_URL, LIST_HELP, NO_SOURCE_TLS, NO_TLS, TLS_HELP, SourceTlsFlags, TlsFlags, Url
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted, with_login_hint
 from respkv.cli.output import print_error, refuse, resolve_path_argument
 from respkv.cli.server import known_flags
+from respkv.cli.urls import split_list
 from respkv.config import Option, options
 from respkv.config.redis import as_text
 from respkv.config.redis_directives import redis_only
@@ -111,6 +112,9 @@ For example:
     respkv shell --url localhost:7001 SET greeting hello
     respkv shell --url localhost:7001 < commands.txt
     respkv shell --url localhost:7001          a prompt
+    respkv shell --url localhost:7001/2 -x SET photo < photo.jpg
+    respkv shell --url localhost:7001 --scan --pattern 'user:*'
+    respkv shell --url localhost:7001,localhost:7002 --pipe < commands.txt
 
 Options must come before the command. Without a command, it runs each line of
 its input, or shows a prompt with history and Tab completion. SUBSCRIBE and
@@ -126,6 +130,16 @@ The input may be UTF-16, and have byte-order marks, CRLF or CR line ends, and
 comment lines that start with #. A line is rejected if it has unbalanced quotes,
 a stray CR, "# text" after a command, or CLIENT REPLY OFF or SKIP. Nothing
 of a file is then sent; a pipe stops at that line.
+
+Each line waits for its reply, so load data with --pipe, which sends many
+commands at a time under the same rules. It also reads RESP, rejects SUBSCRIBE
+and MONITOR, and ends with the numbers of errors and replies. If the connection
+breaks, it names the lines that may have been applied. A truncated RESP command
+is an error, but a last line of text needs no line end.
+
+If --url lists several nodes, the shell stays with the first that answers, and
+names it on standard error unless it is the first of the list. Give only one
+node for commands that concern a node, such as CONFIG SET, INFO and SHUTDOWN.
 
 No data command is sent twice. After a broken connection or Ctrl-C, the prompt
 reconnects with its last login and database, but without MULTI and WATCH. If the
@@ -334,7 +348,7 @@ def run(words: Sequence[str]) -> int:
     if words and words[0] in ("import", "export"):  # the parser would take `-`, the standard stream, for an option
         words = ["" if word == "-" else word for word in words]
     if words and words[0] == "shell":
-        from respkv.cli.shell.command import separate_options
+        from respkv.cli.shell.options import separate_options
 
         words = ["shell", *separate_options(words[1:])]
     try:
@@ -475,6 +489,8 @@ def _cluster(
     )
 
 
+_DATABASE = "The database to select. [default: that of --url, as in host:6379/2, or 0]"
+_PATTERN = "With --scan, print only the keys that match this glob pattern."
 _RAW = "Print values without types and quotes. [default: if the output is not a terminal]"
 
 
@@ -482,13 +498,18 @@ _RAW = "Print values without types and quotes. [default: if the output is not a 
 def _shell(
     *words: Annotated[str, Parameter(name="COMMAND", help="A command and its arguments.")],
     url: Url = DEFAULT_URL,
-    database: Annotated[int, Parameter(name=("--database", "-n"), help="The database to select.")] = 0,
+    database: Annotated[int | None, Parameter(name=("--database", "-n"), help=_DATABASE)] = None,
+    reads_argument: Annotated[bool, Parameter(name="-x", help="Read the last argument from standard input.")] = False,
+    scan: Annotated[bool, Parameter(help="Print the keys of the database.")] = False,
+    pattern: Annotated[str | None, Parameter(help=_PATTERN, allow_leading_hyphen=True)] = None,
+    pipe: Annotated[bool, Parameter(help="Pipeline the input, and print only errors and a summary.")] = False,
     raw: Annotated[bool | None, Parameter(help=_RAW, negative="--no-raw")] = None,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli.shell import command
 
-    return command.run(words, tls.url(url), database, is_raw=raw)
+    request = command.Request(words=words, reads_argument=reads_argument, scans=scan, pattern=pattern, pipes=pipe)
+    return command.run(request, tls.url(url), database, is_raw=raw)
 
 
 @app.command(name="status", help=STATUS)
@@ -500,7 +521,14 @@ def _status(
 ) -> int:
     from respkv.cli import status
 
-    return status.run(tls.url(url), as_json=json)
+    try:
+        url = tls.url(url)
+    except ClientError as error:
+        if not json:
+            raise
+        print_error(error)
+        url = tls.url(split_list(url)[0])  # a script still gets a document, as for a single node that is down
+    return status.run(url, as_json=json)
 
 
 @app.command(name="verify", help=VERIFY)
@@ -592,7 +620,7 @@ def _keyslot(
     /,
     *,
     url: Annotated[
-        str | None, Parameter(help=f"Any node of a running cluster. {_PASSWORD}", show_default=False)
+        str | None, Parameter(help=f"Any node of a running cluster. {LIST_HELP} {_PASSWORD}", show_default=False)
     ] = None,
     tls: TlsFlags = NO_TLS,
 ) -> int:
@@ -610,8 +638,9 @@ def _example(name: Annotated[str, Parameter(name="NAME", help="The file to print
 
 _SOURCE = (
     "An RDB file, an append-only file or directory, - for standard input, or "
-    f"redis://[[user]:password@]host:port[/database]. {_SOURCE_PASSWORD} [default: standard input]"
+    f"redis://[[user]:password@]host:port[/database]. {LIST_HELP} {_SOURCE_PASSWORD} [default: standard input]"
 )
+_OTHER_SERVER = f"The other server: redis://host:port[/database]. {LIST_HELP} {_SOURCE_PASSWORD}"
 _SKIP = "Omit keys of unsupported types, databases that the target lacks, and later writes to them."
 _FILE = "The file to write; it must not exist. A name that ends in .gz selects gzip. [default: standard output]"
 
@@ -663,7 +692,7 @@ def _export(
 
 @app.command(name="compare", help=COMPARE)
 def _compare(
-    source: Annotated[str, Parameter(name="SOURCE", help=f"The other server: redis://host:port. {_SOURCE_PASSWORD}")],
+    source: Annotated[str, Parameter(name="SOURCE", help=_OTHER_SERVER)],
     /,
     *,
     url: Url = DEFAULT_URL,

@@ -1,7 +1,8 @@
-"""The flags with which every tool connects to a server, and their combination into one URL."""
+"""The flags with which every tool connects to a server, and their combination into a complete URL."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Final
@@ -9,19 +10,22 @@ from typing import Annotated, Final
 from cyclopts import Group, Parameter
 
 from respkv import suggestions
-from respkv.admin.client import uses_tls
+from respkv.admin.client import Address, uses_tls
 from respkv.admin.tls import FLAGS, VARIABLE_PREFIX, TlsOptionError, TlsOptions, move_to_environment
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, with_password
-from respkv.cli.output import resolve_path_argument
-from respkv.config import ConfigError
+from respkv.cli.output import print_error, resolve_path_argument
+from respkv.cli.urls import first_answering, split_database, split_list
+from respkv.config import ConfigError, parsing
 
 DEFAULT_URL: Final = "redis://127.0.0.1:6379"
 URL_FROM_ENVIRONMENT: Final = Parameter(env_var=suggestions.URL_VARIABLE, show_env_var=False)
+LIST_HELP: Final = "Of a comma-separated list, the first node that answers is used."
 Url = Annotated[
     str,
     URL_FROM_ENVIRONMENT,
     Parameter(
-        help=f"Any node of the cluster: redis[s]://[user@]host:port. The password can be given in {AUTH_VARIABLE}."
+        help=f"Any node of the cluster: redis[s]://[user@]host:port. {LIST_HELP} "
+        f"The password can be given in {AUTH_VARIABLE}."
     ),
 ]
 TLS_HELP: Final = {
@@ -47,11 +51,29 @@ class TlsFlags:
         """Returns the options from these flags and the environment. Raises ConfigError."""
         return _options(asdict(self), "--", VARIABLE_PREFIX)
 
-    def url(self, url: str) -> str:
-        """Returns `url` with the password from the environment and the TLS options. Raises ConfigError."""
-        _require_tls(asdict(self), [url], "--url")
-        suggestions.use_server(url, asdict(self))
-        return _with_tls(with_password(url), self.options(), "--", VARIABLE_PREFIX)
+    def url(self, text: str) -> str:
+        """Returns the URL of the first node in `text` that answers, with its password and TLS options.
+
+        Raises ConfigError and ClientError.
+        """
+        return self.urls(text, reports_skipped=True)[0]
+
+    def urls(self, text: str, *, reports_skipped: bool = False) -> list[str]:
+        """Works like `url`, but the URLs of the other nodes follow."""
+        given = _split(text, "--url")
+        _require_tls(asdict(self), given, "--url")
+        urls = [_with_tls(with_password(url), self.options(), "--", VARIABLE_PREFIX) for url in given]
+        index = _select(urls, _name_of(text, "--url"), reports_skipped=reports_skipped)
+        suggestions.use_server(given[index], asdict(self))
+        return urls[index:] + urls[:index]
+
+    def single_url(self, text: str) -> str:
+        """Works like `url` for a command that concerns one particular node, and so must not fall back to another."""
+        if len(_split(text, "--url")) > 1:
+            raise ConfigError(
+                _name_of(text, "--url"), "lists several nodes, but this command concerns one; name it with --url"
+            )
+        return self.url(text)
 
     def export(self) -> None:
         """Passes the flags on to the nodes that this process starts, for `--join`."""
@@ -70,26 +92,55 @@ class SourceTlsFlags:
     source_sni: Annotated[str | None, Parameter(help="Name to expect. [default: --sni, unless --url has TLS]")] = None
 
     def urls(self, source: str, url: str, common: TlsFlags) -> tuple[str, str]:
-        """Returns the URLs of the source and the target, each with its password and TLS options. Raises ConfigError.
+        """Returns the URLs of the source and the target, as `TlsFlags.url` does.
 
         `source` is empty if the source is a file.
         """
-        _require_tls(asdict(self), [source], "SOURCE")
-        _require_tls(asdict(common), [source, url], "--url or SOURCE")
-        suggestions.use_server(url, asdict(common))
-        if source:
-            flags = {name.replace("_", "-"): value for name, value in asdict(self).items()}
-            suggestions.use_argument("SOURCE", source, flags)
+        sources, targets = _split(source, "SOURCE"), _split(url, "--url")
+        _require_tls(asdict(self), sources, "SOURCE")
+        _require_tls(asdict(common), [*sources, *targets], "--url or SOURCE")
         shared = common.options()
-        target = _with_tls(with_password(url), shared, "--", VARIABLE_PREFIX)
+        urls = [_with_tls(with_password(each), shared, "--", VARIABLE_PREFIX) for each in targets]
+        index = _select(urls, _name_of(url, "--url"))
+        suggestions.use_server(targets[index], asdict(common))
+        target = urls[index]
         own = _options(asdict(self), "--source-", _SOURCE_PREFIX)
-        options = own.with_defaults(replace(shared, sni="") if uses_tls(url) else shared)
+        if not source:
+            return "", target
+        options = own.with_defaults(replace(shared, sni="") if uses_tls(target) else shared)
         prefixes = ("--", VARIABLE_PREFIX) if own == TlsOptions() else ("--source-", _SOURCE_PREFIX)
-        return source and _with_tls(with_password(source, SOURCE_AUTH_VARIABLE), options, *prefixes), target
+        urls = [_with_tls(with_password(each, SOURCE_AUTH_VARIABLE), options, *prefixes) for each in sources]
+        index = _select(urls, "SOURCE")
+        flags = {name.replace("_", "-"): value for name, value in asdict(self).items()}
+        suggestions.use_argument("SOURCE", sources[index], flags)
+        return urls[index], target
 
 
 NO_TLS: Final = TlsFlags()
 NO_SOURCE_TLS: Final = SourceTlsFlags()
+
+
+def _name_of(text: str, argument: str) -> str:
+    """Returns the name by which an error refers to the URL list `text`: `argument`, or the variable that has set it."""
+    variable = suggestions.URL_VARIABLE
+    return variable if argument == "--url" and text == os.environ.get(variable) else argument
+
+
+def _split(text: str, argument: str) -> list[str]:
+    with parsing(_name_of(text, argument)):
+        return split_list(text)
+
+
+def _select(urls: Sequence[str], argument: str, *, reports_skipped: bool = True) -> int:
+    """Returns the index of the URL to use. A single node is not probed, since its tool reports any failure."""
+    if len(urls) == 1:
+        return 0
+    with parsing(argument):
+        addresses = [Address.parse(split_database(url)[0]) for url in urls]
+    index, skipped = first_answering(addresses)
+    if skipped and reports_skipped:
+        print_error(f"using {addresses[index]} instead of {', '.join(skipped)}")
+    return index
 
 
 def _options(flags: dict[str, str | None], flag_prefix: str, variable_prefix: str) -> TlsOptions:

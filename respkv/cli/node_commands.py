@@ -54,7 +54,7 @@ def health(
     from respkv.cli.status import address_of
     from respkv.health import TIMEOUT_S
 
-    if problem := readiness_problem(address_of(tls.url(url)), TIMEOUT_S):
+    if problem := readiness_problem(address_of(tls.single_url(url)), TIMEOUT_S):
         print_error(problem)
         return 1
     print("ok")
@@ -71,7 +71,7 @@ def _get(
 ) -> int:
     from respkv.cli import settings
 
-    return settings.run_get(tls.url(url), pattern)
+    return settings.run_get(tls.single_url(url), pattern)
 
 
 @config.command(name="set", help=SET)
@@ -83,4 +83,4 @@ def _set(
 ) -> int:
     from respkv.cli import settings
 
-    return settings.run_set(tls.url(url), pairs, rewrite=rewrite)
+    return settings.run_set(tls.single_url(url), pairs, rewrite=rewrite)

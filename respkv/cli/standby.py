@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from itertools import cycle
 
 from respkv import log
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import Archive
 from respkv.admin.backup.target import check_empty, check_standby
-from respkv.admin.client import Address
-from respkv.admin.overview import NodeStatus, gather
+from respkv.admin.client import Address, ClientError
+from respkv.admin.overview import NodeStatus, gather, query_node
 from respkv.admin.standby.follower import ArchiveFollower
 from respkv.admin.standby.position import StandbyError
 from respkv.admin.transfer.pipeline import Pipeline
@@ -23,28 +24,56 @@ from respkv.server.metrics.prometheus import Metrics, serve
 from respkv.system import signals
 
 
+class _Nodes:
+    """The standby's nodes: those that are reachable through `first` at the start, and the `fallbacks` in --url."""
+
+    def __init__(self, first: Address, fallbacks: Sequence[Address]) -> None:
+        self._members = nodes_of(first)
+        self._history = query_node(first).info.get("history_id") if fallbacks else None
+        self._candidates = cycle(dict.fromkeys([*self._members, *fallbacks]))
+
+    def connect_next(self) -> Pipeline:
+        """Raises ClientError. A fallback must belong to the cluster that was checked at the start."""
+        address = next(self._candidates)
+        if address not in self._members:
+            node = query_node(address)
+            if not self._history or node.info.get("history_id") != self._history:
+                raise ClientError(node.error or f"{address} is not a node of the standby; check --url")
+            self._members.append(address)
+        return Pipeline(address)
+
+    def query_all(self) -> list[NodeStatus]:
+        """Queries the current members, through the first known one that responds."""
+        return next((nodes for nodes in map(gather, self._members) if not nodes[0].error), [])
+
+
 @signals.exit_on_termination()
 def run(
-    request: Request, url: str, metrics_bind: str, metrics_port: int | None, log_format: str, *, resyncs: bool
+    request: Request,
+    urls: Sequence[str],
+    metrics_bind: str,
+    metrics_port: int | None,
+    log_format: str,
+    *,
+    resyncs: bool,
 ) -> int:
     if metrics_port is not None and metrics_port not in range(1, 65536):
         raise ConfigError("--metrics-port", "must be between 1 and 65535")
     scope, received = request.scope, list[int]()
-    address = target_address(url, scope.database)
+    address, *fallbacks = (target_address(url, scope.database) for url in urls)
     log.setup("info", log_format)
     try:
         catalog = Catalog(Archive(destination_of(request.destination)))
         check_standby(address, scope, {each.history for each in catalog.periods()})
-        addresses = nodes_of(address)
-        nodes = cycle(addresses)
+        nodes = _Nodes(address, fallbacks)
         follower = ArchiveFollower(
             catalog,
             request.timeline,
             scope,
-            connect=lambda: Pipeline(next(nodes)),
+            connect=nodes.connect_next,
             check_empty=lambda: check_empty(address, scope),
             is_stopping=lambda: bool(received),
-            query_nodes=lambda: _query_nodes(addresses),
+            query_nodes=nodes.query_all,
             resyncs=resyncs,
         )
         if metrics_port is not None:
@@ -65,8 +94,3 @@ def _serve_metrics(metrics: Metrics, bind: str, port: int) -> None:
         if error.option != "bind":
             raise
         raise ConfigError("--metrics-bind", error.reason.partition(";")[0]) from None  # the remedy is for a node
-
-
-def _query_nodes(addresses: list[Address]) -> list[NodeStatus]:
-    """Queries the current members, through the first of `addresses` that responds."""
-    return next((nodes for nodes in map(gather, addresses) if not nodes[0].error), [])

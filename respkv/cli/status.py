@@ -16,6 +16,7 @@ from respkv.admin.overview import NodeStatus, gather, node_order
 from respkv.admin.summary import NodeSummary, ReplicaSummary, Summary, check
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import Fitted, cell, console, print_error, say
+from respkv.cli.urls import split_database
 from respkv.config import Config, parsing
 from respkv.suggestions import URL_VARIABLE
 
@@ -29,7 +30,10 @@ def address_of(url: str, argument: str = "--url") -> Address:
     if argument == "--url" and url == os.environ.get(URL_VARIABLE):
         argument = URL_VARIABLE
     with parsing(argument):
-        return Address.parse(url)
+        address, database = Address.parse(url), split_database(url)[1]
+    if database is not None:  # `Address.parse` rejects a database in the path, but not one in the query
+        print_error(f"{argument}: db={database} has no effect, because this command is not limited to one database")
+    return address
 
 
 def run(url: str, *, as_json: bool) -> int:

@@ -51,7 +51,8 @@ from respkv.admin.transfer.users import restore_users, stored_users
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
 from respkv.cli.output import failed, print_error, progress, warn
 from respkv.cli.status import address_of, human_bytes
-from respkv.config import ConfigError
+from respkv.cli.urls import split_database
+from respkv.config import ConfigError, parsing
 from respkv.fileio.disk import naming
 from respkv.printable import counted, printable
 from respkv.system import signals
@@ -62,7 +63,6 @@ _IDLE_S: Final = 0.02
 _REPORT_INTERVAL_S: Final = 5.0
 _COPY_TIMEOUT_S: Final = 60.0
 _DIFFERENCES_SHOWN: Final = 100
-_URL_WITH_DATABASE: Final = re.compile(r"([a-z]+://[^/?#]*)(?:/|/?\?db=)([0-9]{1,9})(?:[?&](.*))?")
 _USERS_OMITTED: Final = "the backup does not include ACL users; --users includes them"
 
 
@@ -121,18 +121,15 @@ def is_address(source: str) -> bool:
     )
 
 
-def _split_database(url: str) -> tuple[str, int | None]:
-    """Returns the URL without its database, and that database or None for all databases.
-
-    `/0` also means all databases, because many URLs end in it by default.
-    """
-    match = _URL_WITH_DATABASE.fullmatch(url)
-    return (f"{match[1]}?{match[3] or ''}", int(match[2]) or None) if match else (url, None)
+def _split_database(url: str, argument: str) -> tuple[str, int | None]:
+    """Returns the URL without its database, and that database or None for all databases."""
+    with parsing(argument):
+        return split_database(url)
 
 
 def target_address(url: str, only_database: int | None) -> Address:
     """Parses --url, which may name a database only if the source names the same one."""
-    url, database = _split_database(url)
+    url, database = _split_database(url, "--url")
     if database not in (None, only_database):
         raise ConfigError(
             "--url", f"names database {database}, but keys keep their database number; remove /{database}"
@@ -162,7 +159,7 @@ def run_import(
             raise ConfigError("--users", "needs a file that was written by `respkv export --users`")
         if keeps_existing and not once:
             raise ConfigError("--keep-existing", "needs --once, because following the source would change kept keys")
-        source, only_database = _split_database(source)
+        source, only_database = _split_database(source, "SOURCE")
         address = address_of(source, "SOURCE")
     remedy = how_to_complete(is_live=address is not None, replaces=replaces, keeps_existing=keeps_existing)
     try:
@@ -484,7 +481,7 @@ def run_compare(source: str, url: str) -> int:
     count = 0
     try:
         with ExitStack() as closing:
-            source, only_database = _split_database(source)
+            source, only_database = _split_database(source, "SOURCE")
             address = address_of(source, "SOURCE")
             _check_login(address)
             masters = slot_owners(address) if is_cluster(address) else [address]

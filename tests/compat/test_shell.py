@@ -49,3 +49,26 @@ def test_the_output_is_that_of_redis_cli(single, capsysbinary, monkeypatch, flag
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"HELLO %d\nPING\n%b" % (protocol, LINES))))
     main(["shell", "--url", f"127.0.0.1:{single.port}", flag])
     assert capsysbinary.readouterr().out.partition(b"PONG\n")[2] == expected
+
+
+@pytest.mark.parametrize(
+    ("words", "stdin"),
+    [
+        ("--pipe", b""),
+        ("--pipe", b"SET k a\nINCR k\r\n\nNOSUCH\nGET k"),
+        ("--pipe", b"SET k a\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\n\xff\r\n\0\r\n"),
+        ("-x SET k", b"\xff\0\n"),
+        ("-x ECHO", b""),
+        ("--scan --pattern odd*", b""),
+        ("--no-raw --scan --pattern odd*", b""),
+    ],
+)
+def test_the_modes_are_those_of_redis_cli(single, capsysbinary, monkeypatch, words, stdin):
+    single.call("MSET", "k", "before", b"odd \xff", "1")
+    command = ["redis-cli", "-p", str(single.port), *words.split()]
+    expected = subprocess.run(command, input=stdin, capture_output=True, timeout=START_S)
+    value = single.call("SET", "k", "before", "GET")
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin)))
+    status = main(["shell", "--url", f"127.0.0.1:{single.port}", *words.split()])
+    assert (status, capsysbinary.readouterr().out) == (expected.returncode, expected.stdout)
+    assert single.call("GET", "k") == value

@@ -18,6 +18,7 @@ from respkv.cli.commands import app
 from respkv.cli.connection import TLS_HELP
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE
 from respkv.cli.shell.prompt import HISTORY_VARIABLE
+from respkv.cli.urls import ANSWER_S
 from respkv.config import options
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.suggestions import URL_VARIABLE
@@ -37,7 +38,7 @@ def subcommands(parent: App = app, prefix: str = "respkv") -> Iterator[tuple[str
 def variables() -> dict[str, str]:
     """Returns the description of each environment variable of the tools."""
     found = {
-        URL_VARIABLE: "Replaces `redis://127.0.0.1:6379` as the default of `--url`.",
+        URL_VARIABLE: "Replaces `redis://127.0.0.1:6379` as the default of `--url`. It may be a [list](#url-lists).",
         AUTH_VARIABLE: "The password for `--url`, unless the URL has one.",
         HISTORY_VARIABLE: "Replaces `~/.respkv_history` as the history of `respkv shell`, which keeps no passwords.",
     }
@@ -129,6 +130,23 @@ def section() -> Iterator[str]:
         " has [a variable](options.md#sources-and-precedence) too."
     )
     yield table(("Variable", "Meaning"), ((f"`{name}`", about) for name, about in variables().items()))
+    yield "## URL lists"
+    yield paragraph(
+        "`--url` and `SOURCE` may list several nodes of one cluster, as in `rediss://admin@10.0.0.1:6379,10.0.0.2:6379`."
+        " The hosts share the URL's scheme, login, database and query. If their logins or queries differ, list complete"
+        " URLs, each with its scheme. Either all nodes use TLS, or none."
+    )
+    yield paragraph(
+        f"A tool tries the nodes in order, and skips one that is unreachable, loading or silent for {ANSWER_S:g} s. A"
+        " wrong password ends the search. Standard error names the selected node if it is not the first. The archiver"
+        " and the archive follower omit that message, and also reconnect through the other nodes. `respkv health` and"
+        " `respkv config` concern one node, so they refuse a list."
+    )
+    yield paragraph(
+        "`respkv shell` selects the database in a URL such as `redis://host:6379/2`. In `SOURCE`, it limits an import"
+        " or a comparison to that database. The target of an import, a comparison or a restore may name only the"
+        " database that is being read. Other tools refuse `/2`, and warn about `?db=2`."
+    )
     yield "## TLS flags"
     yield "These flags apply to a `rediss://` address. See [TLS for the tools](../security.md#tls-for-the-tools)."
     yield table(("Flag", "Description"), ((f"`{flag} VALUE`", _inline(about)) for flag, about in _TLS_FLAGS.items()))

@@ -15,6 +15,7 @@ import pytest
 
 from respkv.admin.client import Address, ClientError
 from respkv.cli import main
+from respkv.cli.shell.batch import PIPELINE_BYTES_MAX
 from respkv.cli.shell.session import Session
 from tests.support.cluster import START_S, environment, wait_until
 from tests.support.running import respkv
@@ -317,3 +318,78 @@ def test_the_prompt_reconnects_with_its_login_and_database(port, wire, tmp_path)
     assert terminal("AUTH me changed", "[2]") == "OK"
     assert wire.pipeline("EXISTS a b", "ACL DELUSER me") == [0, 1]
     terminal.exit()
+
+
+def test_x_sends_the_input_unchanged_as_the_last_argument(shell, wire):
+    assert shell("-x", "SET", "k", stdin=b"\xff\xfe\0\r\n") == (0, b"OK\n", b"")
+    assert shell("-x", "RPUSH", "list", "-x", "--pattern") == (0, b"3\n", b"")
+    assert wire.pipeline("GET k", "LRANGE list 0 -1") == [b"\xff\xfe\0\r\n", [b"-x", b"--pattern", b""]]
+
+
+def test_scan_prints_the_keys_of_all_pages(shell, wire):
+    keys = [b"-k%d" % number for number in range(2500)]
+    wire("MSET other 1 " + " ".join(f"{key.decode()} 1" for key in keys))
+    status, output, _ = shell("--scan", "--pattern", "-k*")
+    assert (status, set(output.split())) == (0, set(keys))
+    assert shell("--scan", "--pattern", "") == shell("-n", "1", "--scan") == (0, b"", b"")
+
+
+@pytest.mark.parametrize("words", ["-x", "--pattern k", "--scan --pipe", "--scan PING", "--pipe PING", "-x --pipe"])
+def test_options_that_would_have_no_effect_are_refused(shell, words):
+    assert shell(*words.split())[:2] == (2, b"")
+
+
+@pytest.mark.parametrize("words", ["--stat", "-r 3 PING", "-3 PING", "--user a PING", "--csv", "--rdb=file"])
+def test_a_missing_flag_of_redis_cli_gets_a_hint(shell, words):
+    status, _, errors = shell(*words.split())
+    assert (status, b"lacks this option of redis-cli" in errors) == (2, True)
+
+
+def test_pipe_sends_many_commands_per_round_trip(shell, wire, monkeypatch):
+    sizes, send = [], Session.send_pipeline
+    monkeypatch.setattr(Session, "send_pipeline", lambda self, data: (sizes.append(len(data)), send(self, data)))
+    status, output, _ = shell("--pipe", stdin=b"INCR k\n" * 10_000)
+    assert (status, output.splitlines()[-1], wire("GET k")) == (0, b"errors: 0, replies: 10000", b"10000")
+    assert 0 < len(sizes) < 10
+    assert max(sizes) <= PIPELINE_BYTES_MAX
+
+
+@pytest.mark.parametrize(
+    ("lines", "problem"),
+    [
+        (b"SELECT 0\nSELECT 16\nSET k 3\n", b"line 4 has failed"),
+        (b"SELCT 1\nSET k 3\n", b"line 3 has failed"),
+        (b"MULTI\nSET k 3\nSET k 4\n", b"inside the MULTI of line 3"),
+        (b"MULTI\nSET j a\nINCR j\nEXEC\n" * 2, b"line 9: ERR value"),
+        (b"SUBSCRIBE c\nSET k 3\n", b"line 3: --pipe prints no messages"),
+        (b"CLIENT REPLY OFF\nSET k 3\n", b"line 3: the shell needs every reply"),
+        (b"HELLO 3\nCLIENT TRACKING ON\n" + b"GET j\nSET j 1\nUNSUBSCRIBE a b\n" * 2 + b"SET k\n", b"line 11: ERR"),
+        (b"*2\r\n$4\r\nECHO\r\n$3\r\na\nb\r\nSET k\n", b"line 9: ERR wrong number"),
+        (b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5\r\nab", b"line 3: the input ends inside"),
+        (b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n", b"malformed or truncated"),
+        (b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$-1\r\n", b"malformed or truncated"),
+        (b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\n\xc3\xa9\r\n", b"count bytes"),
+        (b"*1\r\n$4\r\nPING\r\n$5\r\nDEL k\r\n", b"expected *COUNT"),
+        (b"*1\n$4\nPING\n", b"and CRLF"),
+    ],
+)
+def test_pipe_keeps_the_rules_of_piped_input(shell, wire, lines, problem):
+    status, _, errors = shell("--pipe", stdin=b"SET k 1\nSET k 2\n" + lines)
+    assert (status, wire("GET k")) == (1, b"2")
+    assert problem in errors
+
+
+def test_pipe_sends_nothing_of_a_truncated_file(shell, wire):
+    assert shell("--pipe", stdin=b"SET k 1\n*2\r\n$3\r\nGET", is_file=True)[:2] == (1, b"errors: 0, replies: 0\n")
+    assert wire("EXISTS k") == 0
+
+
+def test_pipe_does_not_wait_for_more_input_and_reports_a_lost_connection(port, wire):
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([*PROGRAM, "--url", f"localhost:{port}", "--pipe"], bufsize=0, **pipes) as process:
+        process.stdin.write(b"INCR k\nINCR k\n")
+        wait_until(lambda: wire("GET k") == b"2")
+        wire("CLIENT KILL TYPE normal")
+        output, errors = process.communicate(b"INCR k\nINCR k\n", timeout=START_S)
+    assert (process.returncode, b"Last reply" in output) == (1, False)
+    assert b"may have been applied" in errors

@@ -12,7 +12,7 @@ can create the next log object, and the other exits.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from threading import Event, Thread
 from typing import Final
@@ -38,10 +38,17 @@ _RIVAL_REMEDY: Final = "see `respkv backup list`, and stop the one that belongs 
 
 
 class Archiver:
-    """Archives the cluster of the node at `first` in `destination`, until `stop` is set."""
+    """Archives the cluster of the node at `first` in `destination`, until `stop` is set. `Members` uses `fallbacks`."""
 
-    def __init__(self, destination: Destination, first: Address, schedule: Schedule, stop: Event) -> None:
-        self._run = Run(destination, first, schedule, stop)
+    def __init__(
+        self,
+        destination: Destination,
+        first: Address,
+        schedule: Schedule,
+        stop: Event,
+        fallbacks: Sequence[Address] = (),
+    ) -> None:
+        self._run = Run(destination, first, schedule, stop, fallbacks)
         self._reporter = Reporter(self._run)
         self._writer = TimelineWriter(self._run, self._reporter.send)
         self._failure: BaseException | None = None

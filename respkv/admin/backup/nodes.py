@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from threading import Lock
 from typing import Any, Final, TypeVar
@@ -33,16 +34,19 @@ class OtherHistory(Gap):
 class Members:
     """The nodes of the cluster to which the node at `first` belongs. Any thread may call any method.
 
+    `fallbacks` are further addresses of that cluster, which are tried when no known member responds.
+
     Attributes:
         responding: the status of each node that responded to the last `refresh`, by its own address. `first` may be a
             load balancer.
         error: why none responded; otherwise empty.
     """
 
-    def __init__(self, first: Address) -> None:
+    def __init__(self, first: Address, fallbacks: Sequence[Address] = ()) -> None:
         self.responding: dict[Address, NodeStatus] = {}
         self.error = ""
         self._first = first
+        self._fallbacks = fallbacks
         self._known: list[Address] = []
         self._refreshing = Lock()
         self._refreshed_at = float("-inf")
@@ -64,7 +68,7 @@ class Members:
             if time.monotonic() - self._refreshed_at < _REFRESH_S:
                 return
             found: list[NodeStatus] = []
-            for seed in dict.fromkeys([*self.responding, *self._known, self._first]):
+            for seed in dict.fromkeys([*self.responding, *self._known, self._first, *self._fallbacks]):
                 nodes = gather(seed)
                 if is_same := any(node.info.get("history_id") == history for node in nodes):
                     self._known = [own_address(node, self._first) for node in nodes]

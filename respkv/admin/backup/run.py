@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from threading import Event
 from typing import Final, TypeVar
@@ -77,9 +77,16 @@ class Run:
         problems: why each activity is failing; empty if it is not.
     """
 
-    def __init__(self, destination: Destination, first: Address, schedule: Schedule, stop: Event) -> None:
+    def __init__(
+        self,
+        destination: Destination,
+        first: Address,
+        schedule: Schedule,
+        stop: Event,
+        fallbacks: Sequence[Address] = (),
+    ) -> None:
         self.archive = Archive(destination)
-        self.members = Members(first)
+        self.members = Members(first, fallbacks)
         self.schedule = schedule
         self.stop = stop
         self.halt = Event()

@@ -4,53 +4,71 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import dataclass
 from io import BufferedIOBase
-from itertools import chain, repeat
 from typing import Final, cast
 
-from respkv.admin.client import ClientError
-from respkv.admin.tls import FLAGS
-from respkv.cli.credentials import with_login_hint
+from respkv.admin.client import ClientError, error_code
 from respkv.cli.output import print_error
-from respkv.cli.shell import prerequisites
-from respkv.cli.shell.lines import InputError, check_supported, read_commands
-from respkv.cli.shell.replies import ARRAY, Reply
+from respkv.cli.shell.batch import Batch, PipelinedBatch
+from respkv.cli.shell.lines import InputError, check_supported
+from respkv.cli.shell.replies import ARRAY
 from respkv.cli.shell.session import Session
 from respkv.cli.status import address_of
-from respkv.config import ConfigError
+from respkv.cli.urls import split_database
+from respkv.config import ConfigError, parsing
 
-_WITH_VALUE: Final = ("--url", "--database", "-n", *(f"--{name}" for name in FLAGS))
+_SCAN_COUNT: Final = b"1000"
 
 
-def separate_options(words: Sequence[str]) -> list[str]:
-    """Inserts `--` before the command, so that arguments such as `-1` and `--help` are sent as they are.
+@dataclass(frozen=True, kw_only=True)
+class Request:
+    """The command, and the flags `-x`, `--scan`, `--pattern` and `--pipe`. The constructor raises ConfigError."""
 
-    Raises ConfigError for a connection option after the command, which would otherwise go to another server.
+    words: Sequence[str]
+    reads_argument: bool
+    scans: bool
+    pattern: str | None
+    pipes: bool
+
+    def __post_init__(self) -> None:
+        if self.pattern is not None and not self.scans:
+            raise ConfigError("--pattern", "needs --scan")
+        if self.scans and self.pipes:
+            raise ConfigError("--scan", "cannot be combined with --pipe")
+        if self.words and (self.scans or self.pipes):
+            raise ConfigError("--scan" if self.scans else "--pipe", "takes no command")
+        if self.reads_argument and not self.words:
+            raise ConfigError("-x", "needs a command, to which it adds standard input as the last argument")
+
+
+def run(request: Request, url: str, database: int | None, *, is_raw: bool | None) -> int:
+    """Raises ClientError and ConfigError.
+
+    `database` defaults to that of the URL, and `is_raw` to whether the output is redirected.
     """
-    at = 0
-    while at < len(words) and words[at].startswith("-"):
-        if words[at] == "--":
-            return list(words)
-        if words[at] == "-h" and words[at + 1 :]:  # the help would exit with 0
-            raise ConfigError("-h", "this command takes the server's address as --url HOST:PORT")
-        at += 2 if words[at] in _WITH_VALUE else 1
-    for word in words[at:]:
-        if (flag := word.partition("=")[0]) in _WITH_VALUE:
-            raise ConfigError(flag, "options must come before the command; to send it as an argument, start with --")
-    return [*words[:at], "--", *words[at:]] if words[at:] else list(words)
-
-
-def run(words: Sequence[str], url: str, database: int, *, is_raw: bool | None) -> int:
-    """Raises ClientError and ConfigError. `is_raw` defaults to whether the output is redirected."""
     is_raw = not sys.stdout.isatty() if is_raw is None else is_raw
-    with closing(Session(address_of(url), database, is_raw=is_raw)) as session:
+    with parsing("--url"):
+        url, url_database = split_database(url)
+    if database is None:
+        database = url_database or 0
+    address, stdin = address_of(url), cast("BufferedIOBase", sys.stdin.buffer)
+    words = list(map(os.fsencode, request.words))
+    if request.reads_argument:
+        words.append(stdin.read())
+    with closing(Session(address, database, is_raw=is_raw, is_quiet=request.scans or request.pipes)) as session:
         session.connect()
         if words:
-            return _run_arguments(session, list(map(os.fsencode, words)))
+            return _run_arguments(session, words)
+        if request.scans:
+            _scan(session, request.pattern)
+            return 0
+        if request.pipes:
+            return PipelinedBatch(session).run(stdin)
         if not sys.stdin.isatty():
-            return _run_input(session, cast("BufferedIOBase", sys.stdin.buffer))
+            return Batch(session).run(stdin)
         from respkv.cli.shell.prompt import interact
 
         interact(session)
@@ -66,57 +84,16 @@ def _run_arguments(session: Session, words: Sequence[bytes]) -> int:
     return int(session.run(words).error is not None)
 
 
-def _run_input(session: Session, stream: BufferedIOBase) -> int:
-    """Stops at a line that cannot be sent, because a transaction would otherwise commit without it."""
-    consequence = "nothing was sent"
-    try:
-        if stream.seekable():  # a file can be checked as a whole, unlike a pipe
-            start = stream.tell()
-            for _ in read_commands(stream):
-                pass
-            stream.seek(start)
-        consequence = "this line and the later ones were not sent"
-        return _run_commands(session, read_commands(stream))
-    except InputError as error:
-        print_error(f"{error}; {consequence}")
-        return 1
-
-
-def _run_commands(session: Session, commands: Iterable[tuple[int, Sequence[bytes]]]) -> int:
-    """Runs commands with their line numbers. It goes on after an error reply, unless a prerequisite has failed."""
-    status = 0
-    transaction: list[int] = []  # the lines of MULTI and of the queued commands
-    for number, words in commands:
-        if not session.is_connected:
-            print_error(f"the server has shut down; line {number} and the later ones were not sent")
-            return 1
-        queued = session.queued
-        try:
-            reply = session.run(words)
-        except ClientError as error:
-            print_error(f"line {number}: {with_login_hint(str(error))}; the later lines were not sent")
-            return 1
-        except KeyboardInterrupt:
-            print_error(f"line {number} was interrupted and may have been applied; the later lines were not sent")
-            raise
-        is_exec_result = queued is not None and reply.kind == ARRAY
-        results: Iterable[tuple[int, Reply]] = (
-            zip(chain(transaction[1:], repeat(number)), reply.items, strict=False)
-            if is_exec_result
-            else [(number, reply)]
-        )
-        for line, result in results:
-            if (text := result.error) is not None:
-                print_error(f"line {line}: {text.decode(errors='backslashreplace')}")
-                status = 1
-        if prerequisites.has_failed(words, reply, queued):
-            print_error(f"line {number} has failed, and the later lines depend on it, so they were not sent")
-            return 1
-        if session.queued is None:
-            transaction.clear()
-        elif reply.error is None:
-            transaction.append(number)
-    if transaction:
-        print_error(f"the input ends inside the MULTI of line {transaction[0]}, so that transaction was not applied")
-        return 1
-    return status
+def _scan(session: Session, pattern: str | None) -> None:
+    """Prints the keys as they arrive. Raises ClientError."""
+    match = [] if pattern is None else [b"MATCH", os.fsencode(pattern)]
+    cursor = b"0"
+    while True:
+        reply = session.run([b"SCAN", cursor, *match, b"COUNT", _SCAN_COUNT])
+        if reply.kind != ARRAY or len(reply.items) != 2:
+            text = reply.text.decode(errors="replace") or "unexpected reply to SCAN"
+            raise ClientError(text, error_code(text))
+        cursor = reply.items[0].text
+        session.print_replies(reply.items[1].items)
+        if cursor == b"0":
+            return

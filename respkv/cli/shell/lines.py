@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import codecs
 import re
-from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from io import BufferedIOBase
 from itertools import chain
 from typing import Final
@@ -19,6 +18,8 @@ _START: Final = re.compile(rb"(?:\s*%b){0,8}\s*" % _BOM)  # concatenated files h
 _NAME: Final = re.compile(rb"\S{0,100}")
 _ASCII: Final = re.compile(rb"[!-~]*")
 _RESP_HEADER: Final = re.compile(rb"\*\d+")
+_RESP_COUNT: Final = re.compile(rb"\*(\d{1,10})\r")
+_RESP_LENGTH: Final = re.compile(rb"\$(\d{1,10})\r")
 _JOINED_LINES: Final = (
     (re.compile(rb"\r\S"), "the input mixes CR with other line ends; use one kind, or quote the value"),
     (re.compile(rb"%b(?<=\S%b)" % (_BOM, _BOM)), "a byte-order mark is inside a word; end the line before it"),
@@ -30,18 +31,56 @@ class InputError(ValueError):
     """A command cannot be sent as it is written."""
 
 
-def read_commands(stream: BufferedIOBase) -> Iterator[tuple[int, list[bytes]]]:
-    """Yields each command with its line number as it arrives, until `quit`. An InputError names its line."""
+def read_commands(
+    stream: BufferedIOBase, *, accepts_resp: bool = False, before_read: Callable[[], None] = lambda: None
+) -> Iterator[tuple[int, list[bytes]]]:
+    """Yields each command with the number of its first line as it arrives, until `quit`.
+
+    An InputError names that line. `before_read` is called whenever the next read may wait for more input.
+    """
     number = 1
+    lines = _lines(_chunks(stream, before_read))
     try:
-        for line in _lines(_chunks(stream)):
-            if words := parse_line(line):
+        for line in lines:
+            if accepts_resp and line.startswith((b"*", b"$")):
+                words = _parse_resp(line, lines)
+                line_count = 1 + sum(2 + word.count(b"\n") for word in words)
+            else:
+                words, line_count = parse_line(line), 1
+            if words:
                 if is_quit(words):
                     return
                 yield number, words
-            number += 1
+            number += line_count
     except InputError as error:
         raise InputError(f"line {number}: {error}") from None
+
+
+def _parse_resp(header: bytes, lines: Iterator[bytes]) -> list[bytes]:
+    """Returns the words of the RESP command that starts with `header` and continues in `lines`."""
+    words = []
+    for _ in range(_resp_number(_RESP_COUNT, header, "*COUNT")):
+        length = _resp_number(_RESP_LENGTH, _next_resp_line(lines), "$LENGTH")
+        value = bytearray(_next_resp_line(lines))
+        while len(value) <= length:  # the value contains LF
+            value += b"\n" + _next_resp_line(lines)
+        if value[length:] != b"\r":
+            raise InputError(f"an argument does not end with CRLF after its length of {length}; count bytes")
+        words.append(bytes(value[:length]))
+    check_supported(words)
+    return words
+
+
+def _resp_number(pattern: re.Pattern[bytes], line: bytes, form: str) -> int:
+    if match := pattern.fullmatch(line):
+        return int(match[1])
+    raise InputError(f"the RESP input is malformed or truncated: expected {form} and CRLF")
+
+
+def _next_resp_line(lines: Iterator[bytes]) -> bytes:
+    if (line := next(lines, None)) is None:
+        raise InputError("the input ends inside this command")
+    return line
 
 
 def parse_line(line: bytes) -> list[bytes]:
@@ -56,7 +95,7 @@ def parse_line(line: bytes) -> list[bytes]:
     if is_comment:
         return []
     if _RESP_HEADER.fullmatch(name):  # each value would run as a command
-        raise InputError("the input is in the Redis protocol; write one command per line")
+        raise InputError("the input is in the Redis protocol; use --pipe, or write one command per line")
     if _TRAILING_COMMENT.search(line) and _TRAILING_COMMENT.search(without_quoted(line)):
         raise InputError(f"{TRAILING_COMMENT}; if # is an argument, quote it")
     try:
@@ -89,10 +128,15 @@ def _prefix(pattern: re.Pattern[bytes], line: bytes) -> bytes:
     return found[0] if (found := pattern.match(line)) else b""
 
 
-def _chunks(stream: BufferedIOBase) -> Iterator[bytes]:
+def _chunks(stream: BufferedIOBase, before_read: Callable[[], None]) -> Iterator[bytes]:
     """Yields the input as it arrives. UTF-16 is converted to UTF-8, and anything else may have binary values."""
+
+    def read() -> bytes:
+        before_read()
+        return stream.read1(CHUNK_BYTES)
+
     start = stream.read(2)
-    chunks = chain([start], iter(partial(stream.read1, CHUNK_BYTES), b""))
+    chunks = chain([start], iter(read, b""))
     if encoding := utf16_encoding(start):
         try:
             yield from map(str.encode, codecs.iterdecode(chunks, encoding))

@@ -13,6 +13,10 @@ _NAMES: Final = ("select", "swapdb", "multi", "discard", "watch", "unwatch", "au
 _SIMILARITY_MIN: Final = 0.75  # one wrong letter in AUTH
 
 
+def is_prerequisite(words: Sequence[bytes]) -> bool:
+    return _name(words) in _NAMES
+
+
 def has_failed(words: Sequence[bytes], reply: Reply, queued: Sequence[Sequence[bytes]] | None) -> bool:
     """`queued` has the commands of the transaction that was open when `words` was sent.
 
@@ -21,7 +25,7 @@ def has_failed(words: Sequence[bytes], reply: Reply, queued: Sequence[Sequence[b
     name = _name(words)
     if name == "exec" and queued is not None:
         if reply.kind != ARRAY:  # the transaction was aborted, or its outcome is unknown
-            return any(_name(each) in _NAMES for each in queued)
+            return any(map(is_prerequisite, queued))
         return any(has_failed(*each, None) for each in zip(queued, reply.items, strict=False))
     if reply.kind != ERROR:
         return False

@@ -16,8 +16,10 @@ from respkv.cli.shell.replies import ARRAY, ERROR, PUSH, STATUS, Reply
 
 _LOGIN_S: Final = 10.0
 _QUEUED: Final = Reply(STATUS, b"QUEUED")
-_STREAMING: Final = (b"monitor", b"subscribe", b"psubscribe", b"ssubscribe")
+STREAMING: Final = (b"monitor", b"subscribe", b"psubscribe", b"ssubscribe")
 _UNSUBSCRIBING: Final = (b"unsubscribe", b"punsubscribe", b"sunsubscribe")
+NOT_PIPELINED: Final = (b"exec", b"shutdown", *_UNSUBSCRIBING)
+"""The commands whose replies only `Session.run` handles."""
 _REPORTS: Final = (
     b"info", b"lolwut", b"client info", b"client list", b"cluster info", b"cluster nodes", b"latency doctor",
     b"latency graph", b"memory doctor", b"memory malloc-stats",
@@ -57,6 +59,11 @@ class _State(NamedTuple):
         return state
 
 
+def packed(words: Sequence[bytes]) -> bytes:
+    data: bytes = hiredis.pack_command(tuple(words))  # type: ignore[arg-type]  # it takes any length
+    return data
+
+
 class _Connection(Client):
     """Starts in `state`. It then waits for replies while the server is reachable, because a command may block."""
 
@@ -76,7 +83,7 @@ class _Connection(Client):
         self._socket.settimeout(None)
 
     def send_command(self, words: Sequence[bytes]) -> None:
-        self.send(hiredis.pack_command(tuple(words)))  # type: ignore[arg-type]  # it takes any length
+        self.send(packed(words))
 
     def read_reply(self) -> Reply:
         try:
@@ -96,21 +103,24 @@ class _Connection(Client):
 
 
 class Session:
-    """Sends commands and prints their replies. It connects when it has to, and never repeats a data command.
+    """Sends commands and prints their replies, unless it `is_quiet`. It never repeats a data command.
 
-    A new connection gets the login, protocol and database of the last one, but not its transaction.
+    It connects when it has to. A new connection gets the login, protocol and database of the last one, but not its
+    transaction.
 
     Attributes:
         queued: the commands of the open transaction, or None.
     """
 
-    def __init__(self, address: Address, database: int, *, is_raw: bool) -> None:
+    def __init__(self, address: Address, database: int, *, is_raw: bool, is_quiet: bool = False) -> None:
         self.address = address
         self.queued: list[Sequence[bytes]] | None = None
         self._is_raw = is_raw
-        self._state = _State().after([b"SELECT", b"%d" % database])
-        if address.password:
-            self._state = self._state._replace(auth=encoded((*filter(None, [address.user]), address.password)))
+        self._is_quiet = is_quiet
+        login = (address.user, address.password) if address.user else (address.password,)
+        self._state = _State(
+            auth=encoded(login) if address.password else (), select=[b"%d" % database] if database else ()
+        )
         self._selectable: set[tuple[bytes, ...]] = set()
         self._connection: _Connection | None = None
 
@@ -152,7 +162,7 @@ class Session:
                 pass
             is_answered = True
             if reply.kind != ERROR and reply != _QUEUED:
-                while name in _STREAMING:
+                while name in STREAMING:
                     self._print_next(connection, words)
                 for _ in words[2:] if name in _UNSUBSCRIBING else ():  # one reply for each channel
                     self._print_next(connection, words)
@@ -169,6 +179,22 @@ class Session:
         self._note(words, reply)
         return reply
 
+    def send_pipeline(self, data: bytes) -> None:
+        """Sends `packed` commands, none of them a prerequisite or in `NOT_PIPELINED`. Raises ClientError."""
+        self.connect().send(data)
+
+    def read_pipelined(self, words: Sequence[bytes]) -> Reply:
+        """Returns the reply to `words`, the next command of the pipeline. Raises ClientError."""
+        connection = self.connect()
+        while (reply := connection.read_reply()).kind == PUSH:
+            pass
+        self._note(words, reply)
+        return reply
+
+    def print_replies(self, items: Sequence[Reply]) -> None:
+        lines = (replies.raw(each) if self._is_raw else b"\n".join(replies.formatted(each)) for each in items)
+        _write(b"".join(line + b"\n" for line in lines))
+
     def _check_selectable(self, words: Sequence[bytes]) -> None:
         """Tries a SELECT on another connection. If it failed during EXEC, the rest would run in the wrong database."""
         if (key := tuple(words[1:])) not in self._selectable:
@@ -180,13 +206,13 @@ class Session:
 
     def _print_next(self, connection: _Connection, words: Sequence[bytes]) -> Reply:
         reply = connection.read_reply()
+        if self._is_quiet:
+            return reply
         is_report = words[0].lower() in _REPORTS or b" ".join(words[:2]).lower() in _REPORTS
         if is_report and reply.kind in (replies.STRING, replies.VERBATIM):
-            output = reply.text if reply.text.endswith(b"\n") else reply.text + b"\n"
+            _write(reply.text if reply.text.endswith(b"\n") else reply.text + b"\n")
         else:
-            output = (replies.raw(reply) if self._is_raw else b"\n".join(replies.formatted(reply))) + b"\n"
-        sys.stdout.buffer.write(replies.for_terminal(output) if sys.stdout.isatty() else output)
-        sys.stdout.buffer.flush()
+            self.print_replies([reply])
         return reply
 
     def _note(self, words: Sequence[bytes], reply: Reply) -> None:
@@ -207,6 +233,11 @@ class Session:
             self._state = self._state.after(words)
             if name == b"reset":
                 self.queued = None
+
+
+def _write(output: bytes) -> None:
+    sys.stdout.buffer.write(replies.for_terminal(output) if sys.stdout.isatty() else output)
+    sys.stdout.buffer.flush()
 
 
 def _confirms(push: Reply, name: bytes) -> bool:

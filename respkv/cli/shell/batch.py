@@ -1,0 +1,173 @@
+"""Runs the commands of the shell's input: one at a time, or pipelined for `--pipe`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from io import BufferedIOBase
+from itertools import chain, repeat
+from typing import Final
+
+from respkv.admin.client import ClientError
+from respkv.cli.credentials import with_login_hint
+from respkv.cli.output import print_error
+from respkv.cli.shell import prerequisites
+from respkv.cli.shell.lines import InputError, read_commands
+from respkv.cli.shell.replies import ARRAY, Reply
+from respkv.cli.shell.session import NOT_PIPELINED, STREAMING, Session, packed
+
+PIPELINE_BYTES_MAX: Final = 1 << 16
+"""A pipeline fits in the socket buffers, so sending it cannot block on a server that waits for us to read replies."""
+_NAMES_MAX: Final = 1000
+
+_Command = tuple[int, Sequence[bytes]]  # with its line number
+
+
+class _Stopped(Exception):
+    """The rest of the input must not be sent. The text says why."""
+
+
+class Batch:
+    """Runs each command after the reply to the previous one. It goes on after an error, unless a prerequisite fails."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._errors = 0
+        self._replies = 0
+        self._transaction: list[int] = []  # the lines of MULTI and of the queued commands
+
+    def run(self, stream: BufferedIOBase) -> int:
+        """Returns the exit status. It stops at a line that cannot be sent, or a transaction would commit without it."""
+        consequence = "nothing was sent"
+        try:
+            if stream.seekable():  # a file can be checked as a whole, unlike a pipe
+                start = stream.tell()
+                for _ in self._read(stream):
+                    pass
+                stream.seek(start)
+            consequence = "this line and the later ones were not sent"
+            self._send_all(self._read(stream))
+        except InputError as error:
+            print_error(f"{error}; {consequence}")
+            return 1
+        except _Stopped as reason:
+            print_error(reason)
+            return 1
+        return int(self._errors > 0)
+
+    def _read(self, stream: BufferedIOBase) -> Iterator[_Command]:
+        return read_commands(stream)
+
+    def _send_all(self, commands: Iterable[_Command]) -> None:
+        for number, words in commands:
+            if not self._session.is_connected:
+                raise _Stopped(f"the server has shut down; line {number} and the later ones were not sent")
+            self._send(number, words)
+        if self._transaction:
+            raise _Stopped(
+                f"the input ends inside the MULTI of line {self._transaction[0]}, so that transaction was not applied"
+            )
+
+    def _send(self, number: int, words: Sequence[bytes]) -> None:
+        queued = self._session.queued
+        try:
+            reply = self._session.run(words)
+        except ClientError as error:
+            raise _Stopped(f"line {number}: {with_login_hint(str(error))}; the later lines were not sent") from None
+        except KeyboardInterrupt:
+            print_error(f"line {number} was interrupted and may have been applied; the later lines were not sent")
+            raise
+        self._record(number, reply, is_exec_result=queued is not None and reply.kind == ARRAY)
+        if prerequisites.has_failed(words, reply, queued):
+            raise _Stopped(f"line {number} has failed, and the later lines depend on it, so they were not sent")
+
+    def _record(self, number: int, reply: Reply, *, is_exec_result: bool = False) -> None:
+        """Counts a reply, and prints its errors with the lines of their commands."""
+        self._replies += 1
+        results: Iterable[tuple[int, Reply]] = [(number, reply)]
+        if is_exec_result:
+            results = zip(chain(self._transaction[1:], repeat(number)), reply.items, strict=False)
+        for line, result in results:
+            if (text := result.error) is not None:
+                print_error(f"line {line}: {text.decode(errors='backslashreplace')}")
+                self._errors += 1
+        if self._session.queued is None:
+            self._transaction.clear()
+        elif reply.error is None:
+            self._transaction.append(number)
+
+
+class PipelinedBatch(Batch):
+    """Sends many commands at a time, accepts RESP too, and ends with redis-cli's summary.
+
+    A prerequisite is sent alone. So is the first command of each name, which may be a misspelled prerequisite.
+    """
+
+    def __init__(self, session: Session) -> None:
+        super().__init__(session)
+        self._pipelined_names: set[bytes] = set()
+        self._pending: list[_Command] = []
+        self._data = bytearray()  # the encoding of `_pending`
+
+    def run(self, stream: BufferedIOBase) -> int:
+        try:
+            return super().run(stream)
+        finally:
+            print(f"errors: {self._errors}, replies: {self._replies}")
+
+    def _read(self, stream: BufferedIOBase) -> Iterator[_Command]:
+        try:
+            # Flushing before each read keeps a slow producer from delaying the commands that it has written.
+            for number, words in read_commands(stream, accepts_resp=True, before_read=self._flush):
+                if words[0].lower() in STREAMING:
+                    raise InputError(f"line {number}: --pipe prints no messages, so it does not subscribe or monitor")
+                yield number, words
+        except InputError:
+            self._flush()
+            raise
+        self._flush()
+
+    def _send_all(self, commands: Iterable[_Command]) -> None:
+        super()._send_all(commands)
+        print("All data transferred. Waiting for the last reply...\nLast reply received from server.")
+
+    def _send(self, number: int, words: Sequence[bytes]) -> None:
+        name = words[0].lower()
+        if name in self._pipelined_names:
+            data = packed(words)
+            if len(self._data) + len(data) > PIPELINE_BYTES_MAX:
+                self._flush()
+            self._pending.append((number, words))
+            self._data += data
+            return
+        self._flush()
+        super()._send(number, words)
+        is_ordinary = name not in NOT_PIPELINED and not prerequisites.is_prerequisite(words)
+        if is_ordinary and len(self._pipelined_names) < _NAMES_MAX:
+            self._pipelined_names.add(name)
+
+    def _flush(self) -> None:
+        """Sends the pending commands, and waits for their replies."""
+        if not self._pending:
+            return
+        pending, data = self._pending, bytes(self._data)
+        self._pending, self._data = [], bytearray()
+        last = pending[-1][0]
+        with _reporting_unanswered(pending[0][0], last):
+            self._session.send_pipeline(data)
+        for number, words in pending:
+            with _reporting_unanswered(number, last):
+                reply = self._session.read_pipelined(words)
+            self._record(number, reply)
+
+
+@contextmanager
+def _reporting_unanswered(first: int, last: int) -> Iterator[None]:
+    outcome = f"the commands of lines {first} to {last} may have been applied, and the later ones were not sent"
+    try:
+        yield
+    except ClientError as error:
+        raise _Stopped(f"{error}; {outcome}") from None
+    except KeyboardInterrupt:
+        print_error(f"interrupted; {outcome}")
+        raise

@@ -1,0 +1,55 @@
+"""Separates the shell's options from its command, and explains the flags of redis-cli that it lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from respkv.admin.tls import FLAGS
+from respkv.config import ConfigError
+
+_CONNECTION_OPTIONS: Final = ("--url", "--database", "-n", *(f"--{name}" for name in FLAGS))
+_WITH_VALUE: Final = (*_CONNECTION_OPTIONS, "--pattern")
+_REMEDIES: Final = {
+    "-s": "the shell connects over TCP, with --url HOST:PORT",
+    "--user": "put the user in the URL, as in --url redis://USER@HOST:PORT",
+    "-c": "use the standalone port, which serves all keys without redirections",
+    "-e": "an error reply always gives the exit status 1",
+    "-2": "the shell starts in RESP2",
+    "-3": "send HELLO 3 as the first line of the input",
+    "-X": "-x reads the last argument from standard input",
+    "-r -i": "run the command in a loop, or with watch",
+    "--cacertdir": "--cacert also takes a directory",
+    "--insecure": "certificates are always verified; give the CA with --cacert, and the expected name with --sni",
+    "--rdb --functions-rdb": "`respkv export` writes an RDB file",
+    "--stat": "`respkv top` shows live activity",
+    "--cluster": "see `respkv status`, `respkv node --help` and `respkv shard --help`",
+    "--eval": "send the script with EVAL, or with -x SCRIPT LOAD",
+    "--pipe-timeout": "--pipe waits for every reply; limit its time with timeout(1)",
+    "-4 -6 -d -D -t --bigkeys --count --csv --hotkeys --intrinsic-latency --json --keystats --latency --latency-dist "
+    "--latency-history --ldb --ldb-sync-mode --lru-test --memkeys --memkeys-samples --no-auth-warning --quoted-input "
+    "--quoted-json --quoted-pattern --replica --show-pushes --tls-ciphers --tls-ciphersuites --verbose": (
+        "omit it, or use redis-cli"
+    ),
+}
+_REDIS_CLI_FLAGS: Final = {flag: remedy for flags, remedy in _REMEDIES.items() for flag in flags.split()}
+
+
+def separate_options(words: Sequence[str]) -> list[str]:
+    """Inserts `--` before the command, so that arguments such as `-1` and `--help` are sent as they are.
+
+    Raises ConfigError for a connection option after the command, which would otherwise go to another server.
+    """
+    at = 0
+    while at < len(words) and words[at].startswith("-"):
+        if words[at] == "--":
+            return list(words)
+        if words[at] == "-h" and words[at + 1 :]:  # the help would exit with 0
+            raise ConfigError("-h", "this command takes the server's address as --url HOST:PORT")
+        if (flag := words[at].partition("=")[0]) in _REDIS_CLI_FLAGS:
+            raise ConfigError(flag, f"the shell lacks this option of redis-cli; {_REDIS_CLI_FLAGS[flag]}")
+        at += 2 if words[at] in _WITH_VALUE else 1
+    for word in words[at:]:
+        if (flag := word.partition("=")[0]) in _CONNECTION_OPTIONS:
+            raise ConfigError(flag, "options must come before the command; to send it as an argument, start with --")
+    return [*words[:at], "--", *words[at:]] if words[at:] else list(words)
