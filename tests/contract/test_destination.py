@@ -380,6 +380,20 @@ def test_a_bad_aws_variable_is_named_before_any_request(monkeypatch, variables, 
     assert reason in failure(open_destination, "s3://bucket", kind=Refused)
 
 
+@pytest.mark.parametrize(
+    ("variable", "value", "header"),
+    [
+        ("AWS_SESSION_TOKEN", "", "x-amz-security-token"),  # an empty one counts as unset
+        ("AWS_SESSION_TOKEN", "token", "x-amz-security-token"),
+        ("AWS_SERVER_SIDE_ENCRYPTION", "AES256", "x-amz-server-side-encryption"),
+    ],
+)
+def test_an_upload_has_the_header_of_a_variable(store, monkeypatch, variable, value, header):
+    monkeypatch.setenv(variable, value)
+    bucket().create("a", b"data")
+    assert {request.headers[header] for request in store.requests if request.method == "PUT"} == {value or None}
+
+
 @pytest.mark.parametrize("fault", s3_mock.TRANSIENT, ids=lambda fault: getattr(fault, "code", fault))
 def test_every_request_survives_a_transient_fault(store, fault):
     destination = bucket()

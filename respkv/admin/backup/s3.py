@@ -278,6 +278,8 @@ class S3Destination:
 
 def _check_credentials() -> None:
     """Raises ValueError for credentials that cannot work. Without any, obstore asks the EC2 metadata service."""
+    if os.environ.get("AWS_SESSION_TOKEN") == "":  # obstore reads the environment itself, and would send an empty token
+        del os.environ["AWS_SESSION_TOKEN"]
     for name in (*_KEY_VARIABLES, "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"):
         if name in os.environ and not re.fullmatch(r"[!-~]+", os.environ[name]):
             raise ValueError(f"{name} is empty, or has a space, a line break or a non-ASCII character")
