@@ -300,7 +300,7 @@ def test_a_healthy_release_hides_no_alert_of_another_in_its_namespace(tmp_path: 
 def test_every_alert_is_tested_and_documented_and_links_to_a_runbook(rules: list[dict[str, Any]]) -> None:
     names = {rule["alert"] for rule in rules}
     assert names == {f"Respkv{alert}" for _, _, alerts in SITUATIONS.values() for alert in alerts}
-    documented = re.findall(r"^\| `(Respkv\w+)` \| (\w+)", (ROOT / "docs/monitoring.md").read_text(), re.M)
+    documented = re.findall(r"^\| `(Respkv\w+)` \| (\w+)", (ROOT / "docs/reference/alerts.md").read_text(), re.M)
     assert dict(documented) == {rule["alert"]: rule["labels"]["severity"] for rule in rules}
     for rule in rules:
         page, _, anchor = rule["annotations"]["runbook_url"].partition("#")

@@ -73,7 +73,7 @@ def tutorial(directory: Path) -> None:
     assert site.follow("6. Write and read").split()[:3] == ["OK", "hello", "NOPERM"]
     check_tutorial_security(site["n1"])
     for command in ("FLUSHALL", "ACL LIST"):
-        assert site.run("any", f"app -h 10.0.0.1 {command}").startswith("NOPERM")
+        assert site.run("any", f"! app 10.0.0.1 {command}").startswith("NOPERM")
     output = site.follow("7. Kill the leader")
     assert output.startswith("hello\n1\n")
     assert output.endswith("\n1\n")
@@ -105,13 +105,13 @@ def replace_and_regain_access(directory: Path) -> None:
     site.run("any", "until respkv health --url rediss://10.0.0.1:6379; do sleep 1; done")
     site.follow("Log in with a node's certificate")
     site.run("any", "RESPKVCLI_AUTH=renewed respkv status --url rediss://admin@10.0.0.4:6379")
-    assert site.run("any", "app -h 10.0.0.3 INCR app:visits") == "1\n"
+    assert site.run("any", "app 10.0.0.3 INCR app:visits") == "1\n"
 
 
 def grow_and_resize(directory: Path) -> None:
     site = Site(directory)
     site.run("n1", """echo "requirepass = '$PASSWORD'" > /etc/respkv/respkv.toml; systemctl start respkv""")
-    site.run("n1", "until redis-cli SET single node; do sleep 1; done")
+    site.run("n1", "until respkv shell SET single node; do sleep 1; done")
 
     def add_two_nodes() -> None:
         site["n1"].write_keys()
@@ -239,7 +239,7 @@ def start_standby(directory: Path, server: str) -> Site:
     """Starts a cluster with its archiver, and on n4 the script `server` and the follower."""
     site = start_cluster(directory)
     site.follow("Continuous backup")
-    site.run("n4", f"{server}\nuntil redis-cli -e -h $HOST DBSIZE; do sleep 1; done")
+    site.run("n4", f"{server}\nuntil respkv shell --url $HOST:6379 DBSIZE; do sleep 1; done")
     site.chosen["DEST"] = site["any"].localize("/var/lib/respkv-backup")  # in place of a bucket
     site.follow("Set up a standby")
     return site
@@ -280,7 +280,7 @@ def move_back_to_redis(directory: Path) -> None:
 
 
 def restore_a_lost_key(directory: Path) -> None:
-    site, value = Site(directory), value_of("cart:7") + b"\n"  # the pipeline must remove only redis-cli's newline
+    site, value = Site(directory), value_of("cart:7") + b"\n"  # the pipeline must remove only the shell's newline
     node = site["n1"]
     settings = "requirepass = '$PASSWORD'\nbind = '$HOST'\njournal-keep-bytes = 0\njournal-segment-bytes = '64kb'"
     site.run("n1", f'echo "{settings}" > /etc/respkv/respkv.toml; systemctl start respkv')
@@ -307,7 +307,7 @@ def restore_a_lost_key(directory: Path) -> None:
     output = site.run("any", "respkv status --url 10.0.0.1:6379 || echo exit status $?")
     assert ('1 lost key ("cart:7" in database 3)' in output, output.endswith("exit status 1\n")) == (True, True)
 
-    site.follow("Lost keys")
+    site.follow("Restore a key from an export")
     assert in_database_3("MGET", "cart:7", "cart:8") == [value, b"new"]
     assert "lost key" not in site.run("any", "respkv status --url 10.0.0.1:6379")
     site.run("any", "respkv verify --url 10.0.0.1:6379")
@@ -315,7 +315,9 @@ def restore_a_lost_key(directory: Path) -> None:
 
 
 def running_version(site: Site) -> str:
-    return site.run("n3", "redis-cli -h $HOST INFO server | grep respkv_version").strip().partition(":")[2]
+    info = site["n3"].call("INFO", "server")
+    assert isinstance(info, bytes)
+    return info.decode().partition("respkv_version:")[2].split()[0]
 
 
 def upgrade_roll_back_and_raise(directory: Path) -> None:
@@ -360,7 +362,7 @@ def upgrade_from_the_release(directory: Path) -> None:
 )
 @pytest.mark.sample(release=6)
 def test_runbooks(scenario: Callable[[Path], None], tmp_path: Path) -> None:
-    require("bash", "openssl", "redis-cli")
+    require("bash", "openssl")
     run_isolated(scenario, tmp_path)
 
 
@@ -373,13 +375,13 @@ def test_undo_a_flushall(tmp_path: Path) -> None:
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("scenario", [undo_one_write, fail_over, move_back_to_redis])
 def test_runbooks_that_follow_the_archive(scenario: Callable[[Path], None], tmp_path: Path) -> None:
-    require("bash", "redis-cli", "redis-server")
+    require("bash", "redis-server")
     run_isolated(scenario, tmp_path)
 
 
 @pytest.mark.campaign
 def test_restore_a_lost_key(tmp_path: Path) -> None:
-    require("bash", "redis-cli")
+    require("bash")
     run_isolated(restore_a_lost_key, tmp_path)
 
 

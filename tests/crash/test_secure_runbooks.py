@@ -31,11 +31,17 @@ RELEASE = "1678ce0"
 WITH_OLD_TOOLS = {"Roll back to the development build", "From the 0.1.0 release"}
 # This runbook needs the tutorial's CA. `replace_and_regain_access` follows it on that cluster, with TLS and users.
 WITH_TUTORIAL_CA = {"Add a node with TLS"}
-# These need redis-cli. The plain scenarios follow them.
-WITH_REDIS_CLI = {"Lost keys", "Set up a standby", "Resynchronize a standby", "Fail over", "Move back to Redis"}
+# These need a second server, outside the cluster. The plain scenarios follow them.
+WITH_A_SECOND_SERVER = {
+    "Restore a key from an export",
+    "Set up a standby",
+    "Resynchronize a standby",
+    "Fail over",
+    "Move back to Redis",
+}
 # The first connects as "Undo a FLUSHALL" does, and the second does not connect.
 REDUNDANT = {"Undo one write", "Update the units"}
-LEFT_OUT = WITH_OLD_TOOLS | WITH_TUTORIAL_CA | WITH_REDIS_CLI | REDUNDANT
+LEFT_OUT = WITH_OLD_TOOLS | WITH_TUTORIAL_CA | WITH_A_SECOND_SERVER | REDUNDANT
 # The scenario does the work of about four plain ones. Each of its commands has its own deadline.
 TIMEOUT_S = 4 * SCENARIO_S
 

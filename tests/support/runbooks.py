@@ -31,6 +31,8 @@ RUNBOOK_PAGES = (
     "upgrading.md",
     "security.md",
     "scaling.md",
+    "reference/older-releases.md",
+    "reference/recovery.md",
     "internals/releases.md",
 )
 ADMIN_MACHINE = "any"
@@ -80,7 +82,16 @@ case "$*" in
     *) exit 2 ;;
 esac
 """
-_PIP = '[ "$1" = install ] && [ -d "${!#}/respkv" ] && ln -sfn "${!#}" /opt/respkv/source'
+# A directory of wheels is emulated by a link to the source.
+_PIP = """
+case "$1 $2" in
+    "wheel --wheel-dir") source=$4 link=$3 ;;
+    "install --no-index") source=$(readlink $4) link=/opt/respkv/source ;;
+    "install "*) source=$2 link=/opt/respkv/source ;;
+    *) exit 2 ;;
+esac
+[ -d "$source/respkv" ] && ln -sfn "$source" $link
+"""
 # The runbooks are written for a cluster without TLS, whose clients log in with `requirepass`.
 _CONFIGURE_FOUNDER = """
 cat > /etc/respkv/respkv.toml <<END
@@ -187,7 +198,7 @@ class Site:
         """Returns the variables that the manual asks the operator to set."""
         secret = NEW_SECRET if "Rotate the secret" in self.followed else SECRET
         variables = {"NODE": machine.name, "HOST": machine.host, "SECRET": secret, "NEW_SECRET": NEW_SECRET}
-        return variables | self.chosen | dict.fromkeys(("PASSWORD", "RESPKVCLI_AUTH", "REDISCLI_AUTH"), PASSWORD)
+        return variables | self.chosen | dict.fromkeys(("PASSWORD", "RESPKVCLI_AUTH"), PASSWORD)
 
     def run(self, name: str, script: str) -> str:
         """Runs a script on a machine and returns its output."""

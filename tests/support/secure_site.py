@@ -120,7 +120,7 @@ class SecureSite(Site):
         script = script.replace('requirepass = "$PASSWORD"\n', self.settings)
         script = re.sub(r"--url (?!rediss://)(?=\S+:6379)", "--url rediss://admin@", script)
         tls = "".join(f"\nRESPKVCLI_{each}=$RESPKVCLI_{each}" for each in ("CERT", "KEY", "CACERT"))
-        script = re.sub(r"^URL=redis://(.*)", rf"URL=rediss://admin@\1{tls}", script, flags=re.M)
+        script = re.sub(r"^URL=.*", lambda url: url[0].replace("redis://", "rediss://admin@") + tls, script, flags=re.M)
         script = re.sub(r'(?<=join = ")[^"]+', lambda found: "rediss://" + found[0].replace(",", ",rediss://"), script)
         return super().run(name, script)
 
