@@ -12,7 +12,7 @@ from pathlib import Path
 
 import coverage
 
-from tests.mutants.sampling import SOURCES, Mutant
+from tests.mutants.sampling import Mutant
 
 FUNCTION_SHARE = 0.15  # of a file's limit; a test function's further cases are left out once it has used that
 
@@ -39,7 +39,7 @@ def measure(directory: Path, tests: list[str], passes: Callable[[str], bool], fi
         data_file=directory / "coverage.db",
         config_file=False,
         concurrency=["greenlet", "thread"],
-        include=[str(path.resolve()) for path in SOURCES],
+        include=[f"{Path('respkv', package).resolve()}/*" for package in ("shard", "keyspace")],
     )
     tracer.load()
     tracer.start()

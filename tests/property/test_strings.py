@@ -52,8 +52,8 @@ class Strings:
         ran = self.leader.end()
         if self.rng.random() < 0.9:
             columns = ran.batch.columns()
-            self.leader.append(self.leader.engine.applied + 1, 1, self.now_ms, columns, ran)
-            self.follower.append(self.follower.engine.applied + 1, 1, self.now_ms, columns)
+            self.leader.append(self.leader.wait_for_engine().applied + 1, 1, self.now_ms, columns, ran)
+            self.follower.append(self.follower.wait_for_engine().applied + 1, 1, self.now_ms, columns)
             self.truth = self.seen
         self.check(self.leader, self.truth)
         self.rng.choices((lambda: None, self.pass_time, self.merge, self.restart), (20, 2, 2, 2))[0]()
@@ -108,15 +108,15 @@ class Strings:
         self.truth = {key: held for key, held in self.truth.items() if not 0 < held[1] <= self.now_ms}
 
     def merge(self) -> None:
-        self.rng.choice((self.leader, self.follower)).engine.merge()
+        self.rng.choice((self.leader, self.follower)).wait_for_engine().merge()
 
     def restart(self) -> None:
         self.close()
         self.leader, self.follower = self.open("leader"), self.open("follower")
 
     def close(self) -> None:
-        self.leader.engine.close()
-        self.follower.engine.close()
+        self.leader.wait_for_engine().close()
+        self.follower.wait_for_engine().close()
 
     def check(self, db: Db, truth: Held) -> None:
         for key in KEYS:
