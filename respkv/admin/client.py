@@ -139,7 +139,8 @@ class Address:
         if parts.scheme not in (*_PLAIN_SCHEMES, *_TLS_SCHEMES) or not parts.hostname:
             raise ValueError(_URL_FORM)
         if parts.path not in ("", "/", "/0"):
-            raise ValueError(f"{_URL_FORM}, without a database number or path")
+            unwanted = "a database number" if parts.path[1:].isdigit() else "a path"
+            raise ValueError(f"{_URL_FORM}, without {unwanted}")
         password = unquote(parts.password or "", errors="surrogateescape")
         address = cls(parts.hostname, port, password, unquote(parts.username or ""))
         return address.with_tls(TlsOptions.from_query(parts.query)) if parts.scheme in _TLS_SCHEMES else address

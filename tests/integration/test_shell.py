@@ -380,7 +380,7 @@ def test_pipe_keeps_the_rules_of_piped_input(shell, wire, lines, problem):
 
 
 def test_pipe_sends_nothing_of_a_truncated_file(shell, wire):
-    assert shell("--pipe", stdin=b"SET k 1\n*2\r\n$3\r\nGET", is_file=True)[:2] == (1, b"errors: 0, replies: 0\n")
+    assert shell("--pipe", stdin=b"SET k 1\n*2\r\n$3\r\nGET", is_file=True)[:2] == (1, b"errors: 1, replies: 0\n")
     assert wire("EXISTS k") == 0
 
 
@@ -393,3 +393,8 @@ def test_pipe_does_not_wait_for_more_input_and_reports_a_lost_connection(port, w
         output, errors = process.communicate(b"INCR k\nINCR k\n", timeout=START_S)
     assert (process.returncode, b"Last reply" in output) == (1, False)
     assert b"may have been applied" in errors
+
+
+def test_a_port_flag_before_the_url_is_blamed_itself(shell):
+    status, _, errors = shell("-p", "1", "--url", "other:1", "PING")
+    assert (status, b"-p: unknown option; this command takes the server's address" in errors) == (2, True)

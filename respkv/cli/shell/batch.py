@@ -48,6 +48,7 @@ class Batch:
             consequence = "this line and the later ones were not sent"
             self._send_all(self._read(stream))
         except InputError as error:
+            self._errors += 1
             print_error(f"{error}; {consequence}")
             return 1
         except _Stopped as reason:

@@ -9,7 +9,7 @@ from respkv.admin.tls import FLAGS
 from respkv.config import ConfigError
 
 _CONNECTION_OPTIONS: Final = ("--url", "--database", "-n", *(f"--{name}" for name in FLAGS))
-_WITH_VALUE: Final = (*_CONNECTION_OPTIONS, "--pattern")
+_WITH_VALUE: Final = (*_CONNECTION_OPTIONS, "--pattern", "-p", "-u")  # the parser explains the last two
 _REMEDIES: Final = {
     "-s": "the shell connects over TCP, with --url HOST:PORT",
     "--user": "put the user in the URL, as in --url redis://USER@HOST:PORT",
