@@ -395,6 +395,6 @@ def test_pipe_does_not_wait_for_more_input_and_reports_a_lost_connection(port, w
     assert b"may have been applied" in errors
 
 
-def test_a_port_flag_before_the_url_is_blamed_itself(shell):
-    status, _, errors = shell("-p", "1", "--url", "other:1", "PING")
-    assert (status, b"-p: unknown option; this command takes the server's address" in errors) == (2, True)
+def test_a_port_flag_before_the_url_is_blamed_itself(capsys):
+    assert main(["shell", "-p", "1", "--url", "localhost:1", "PING"]) == 2
+    assert "-p: unknown option; this command takes the server's address" in capsys.readouterr().err
