@@ -632,7 +632,7 @@ def _describe_gathering(
     Leaders that stay apart are reported only for scripts, because other transactions need few round trips.
     """
     info = next((node.info for node in nodes if node.node == coordinator), {})
-    busy = {int(number) for number in info.get("cross_shard_busy", "").split("+") if number}
+    busy = {int(number) for number in info.get("gathering_shards", "").split("+") if number}
     has_scripts = 0 in busy  # only the calls of scripts count for shard 0
     fixed = [node.node for node in nodes if node.info.get("follow_clients") == "0"]
     gathered, pending, without_replica, disabled = [], [], [], []

@@ -12,9 +12,12 @@ from tests.support.prometheus import scrape
 
 
 def test_each_counter_has_a_field_and_a_metric() -> None:
-    stats, metrics = CrossShardStats(commands=10, rounds=4, aborts=3, lock_waits=2, locked_s=0.5), Metrics()
+    stats, metrics = (
+        CrossShardStats(commands=10, rounds=4, aborts=3, direct_calls=7, lock_waits=2, locked_s=0.5),
+        Metrics(),
+    )
     CROSS_SHARD_COUNTERS.register(metrics, stats)
-    expected = {"commands": 10, "rounds": 4, "aborts": 3, "lock_waits": 2, "locked_seconds": 0.5}
+    expected = {"commands": 10, "rounds": 4, "aborts": 3, "direct_calls": 7, "lock_waits": 2, "locked_seconds": 0.5}
     served = {sample.name: sample.value for metric in metrics.collect() for sample in metric.samples}
     assert served == {f"respkv_cross_shard_{name}_total": value for name, value in expected.items()}
     fields = {f"cross_shard_{name}": value for name, value in expected.items()}

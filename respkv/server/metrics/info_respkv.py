@@ -136,7 +136,7 @@ def respkv(sources: MetricSources) -> Fields:
         **sources.overload.info_fields(),
         **cold_read_fields(sources.fetch_pool, sum(sources.lookups)),
         **cross_shard_fields(sources.cross_shard, sources.stats.commands),
-        "cross_shard_busy": "+".join(map(str, _busy_shards(sources))),
+        "gathering_shards": "+".join(map(str, _busy_shards(sources))),
         **MIGRATION_COUNTERS.info_fields(sources.migration),
         **_comparison_fields(sources.verifier.reports),
     }

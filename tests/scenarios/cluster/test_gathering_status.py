@@ -71,7 +71,7 @@ def test_transactions_without_scripts_cause_no_warning():
         running(sim, [Transacting(sim, "a", "t")], acks=1) as (client,),
     ):
         client.burst(float("inf"))
-        sim.run_until(lambda: sim.info("a")["cross_shard_busy"] == "1+2", "the rounds attract the leaders")
+        sim.run_until(lambda: sim.info("a")["gathering_shards"] == "1+2", "the rounds attract the leaders")
         summary = status(sim)
         assert (summary.notes, about_scripts(summary)) == ((), [])
-        assert sim.info("b")["cross_shard_busy"] == ""  # it only receives the requests
+        assert sim.info("b")["gathering_shards"] == ""  # it only receives the requests
