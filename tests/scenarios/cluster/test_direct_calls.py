@@ -60,13 +60,21 @@ def test_a_transaction_without_a_script_makes_no_direct_call(node: Node) -> None
     assert node.stats.direct_calls == 0
 
 
-def test_a_command_on_several_shards_uses_a_direct_call_and_a_message_together() -> None:
+def test_direct_calls_and_messages_see_each_others_writes() -> None:
     with Sim(shards=3, tunables=NO_PLACEMENT) as sim:
         sim.transfer(1, "a")
         (local,), (remote,) = sim.keys_of_shard(1), sim.keys_of_shard(2)
-        script = "redis.call('MSET', ARGV[1], 1, ARGV[2], 2) return redis.call('MGET', ARGV[2], ARGV[1])"
-        assert sim.client("b").eval(script, 0, local, remote) == [b"2", b"1"]
+        script = """redis.call('MSET', ARGV[1], 1, ARGV[2], 2) redis.call('INCRBY', ARGV[1], 2)
+            redis.call('INCRBY', ARGV[2], 2) return redis.call('MGET', ARGV[2], ARGV[1])"""
+        assert sim.client("b").eval(script, 0, local, remote) == [b"4", b"3"]
         assert sim.info("a")["cross_shard_direct_calls"] == "1"
+
+
+def test_a_direct_call_keeps_its_database_and_a_sort_still_reaches_other_shards(node: Node) -> None:
+    script = """redis.call('SELECT', 3) redis.call('SET', ARGV[2], 'other') redis.call('DEL', ARGV[1])
+        redis.call('RPUSH', ARGV[1], ARGV[2]) return redis.call('SORT', ARGV[1], 'BY', 'nosort', 'GET', '*')"""
+    assert node.client.eval(script, 0, node.b, node.c) == ["other"]
+    assert (node.client.keys(), node.sim.client("a", db=3).llen(node.b), node.stats.direct_calls) == ([], 1, 1)
 
 
 def test_other_clients_are_served_during_endless_calls_and_can_kill_the_script(gathered: Sim) -> None:
