@@ -15,7 +15,7 @@ others.
 
 Several shared requests may be in flight, so that a read does not wait for the round trip of another client's. The
 leader limits the time and the size of each response, but not their sum. So a node sends one at a time while it is
-contended or the replies are large.
+contended or the replies are large. It also does so if the leader is near (`NEAR_S`).
 
 A read that is too slow becomes a batch, with its client's other reads, and waits for a turn
 (`respkv.shard.pipeline.turns`). So do costly reads beyond what one request to the leader has room for. The leader hands
@@ -85,6 +85,8 @@ SHARED_REQUESTS_MAX: Final = 8
 OVERLAPS_SINCE_PROTOCOL: Final = 4  # an earlier leader could overflow its link with a large value for each request
 OVERLAPPED_READS_MAX: Final = 32
 """With this many reads in shared requests, further ones wait for a response, because small requests cost more CPU."""
+NEAR_S: Final = 0.0005
+"""If a round trip can be this short, waiting for it costs less than the CPU time of more and smaller requests."""
 LARGE_REPLIES_S: Final = 3.0
 """After the leader has announced a slow response, replies are expected to be large for this long."""
 REQUEST_READS_MAX: Final = 256
@@ -139,6 +141,7 @@ class _InFlight(NamedTuple):
     reads: list[Read | None]  # None for a read that has timed out or moved into a batch
     is_separate: bool
     is_overlapping: bool  # it was sent while a shared request was in flight
+    sent_at: float
 
     def is_for(self, name: str, term: int) -> bool:
         return self.name == name and (self.term == term or -1 in (self.term, term))
@@ -180,6 +183,7 @@ class Reads:
         self._large_reads = LargeReads(backlog, self._on_corruption)
         self._asked_at = float("-inf")
         self._large_replies_until = float("-inf")
+        self._near: set[str] = set()  # the nodes that have responded within `NEAR_S`
 
     def __bool__(self) -> bool:
         return bool(self.waiting)
@@ -509,14 +513,15 @@ class Reads:
             request, commands = next_request(), list(map(_ARGS, first))
             message = ReadRequest(self._leadership.shard, request, term, commands, first[0].slot_epoch)
             if is_connected := is_connected and self._send(name, message.wire()):
-                self.asked[request] = _InFlight(request, name, term, list(first), first[0].is_separate, is_overlapping)
+                is_separate, now = first[0].is_separate, self._batcher.now()
+                self.asked[request] = _InFlight(request, name, term, list(first), is_separate, is_overlapping, now)
             self.waiting += group[len(first) :] if is_connected else group
         return is_connected
 
     def _has_capacity(self, name: str) -> bool:
         """Whether another shared request may be sent to node `name`."""
         sizes = [len(asked.reads) for asked in self.asked.values() if not asked.is_separate]
-        if self._is_serial() or self._peer_protocol(name) < OVERLAPS_SINCE_PROTOCOL:
+        if name in self._near or self._is_serial() or self._peer_protocol(name) < OVERLAPS_SINCE_PROTOCOL:
             return not sizes
         return len(sizes) < SHARED_REQUESTS_MAX and sum(sizes) < OVERLAPPED_READS_MAX
 
@@ -581,6 +586,7 @@ class Reads:
         if status == APPLIED:
             require_count(content, len(reads), least=0)
         del self.asked[request]
+        self._note_round_trip(asked)
         if self.waiting:
             self._wake_reads()
         if status == REFUSED:
@@ -606,6 +612,10 @@ class Reads:
                 self._queue_as_batches(own)
         if len(content) < len(reads) or self._is_serial():  # the shard is making progress
             self.postpone(self._batcher.new_deadline())
+
+    def _note_round_trip(self, asked: _InFlight) -> None:
+        if asked.name not in self._near and self._batcher.now() - asked.sent_at < NEAR_S:
+            self._near.add(asked.name)
 
     def _expect_large_replies(self) -> None:
         self._large_replies_until = self._batcher.now() + LARGE_REPLIES_S

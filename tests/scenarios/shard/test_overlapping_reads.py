@@ -81,6 +81,14 @@ def test_a_leader_of_an_earlier_release_gets_one_request_at_a_time(sim):
     assert requests_for(sim, 3) == 1
 
 
+def test_a_near_leader_gets_one_request_at_a_time(sim):
+    sim.world.network.latency_s = (LINK_S / 10, LINK_S / 10)
+    for _ in range(3):
+        sim.run(0.01)
+        sim.call("b", "GET key")
+    assert requests_for(sim, 3) == 1
+
+
 # -- order
 
 
