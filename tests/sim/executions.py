@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
 
+from respkv.shard.pipeline.reads import SHARED_REQUESTS_MAX
 from tests.sim.cluster import Sim
 from tests.sim.replica import SimReplica
 
@@ -65,3 +66,10 @@ def make_next_execution_endless(replica: SimReplica) -> None:
             machine.suspender.now = now
 
     machine.run = run_endlessly
+
+
+def fill_read_requests(sim: Sim, name: str, command: str) -> None:
+    """Makes a node forward as many requests of reads as it may. While they are held, later reads queue up."""
+    for _ in range(SHARED_REQUESTS_MAX):
+        sim.send(name, command)
+        sim.run(0.001)

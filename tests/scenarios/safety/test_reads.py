@@ -5,6 +5,7 @@ from __future__ import annotations
 from respkv.raft.messages import ACK, PREVOTE
 from respkv.shard.protocol.messages import READ_DONE
 from tests.sim.cluster import Sim
+from tests.sim.executions import fill_read_requests
 from tests.sim.mutations import finds
 from tests.sim.network import raft
 
@@ -76,7 +77,7 @@ def test_a_read_sees_the_earlier_writes_of_its_pipeline():
 def test_a_pending_read_does_not_see_the_later_writes_of_its_pipeline():
     with Sim() as sim:
         client, responses = sim.connect("b"), sim.hold(READ_DONE, sources="a", targets="b")
-        sim.connect("b").send("GET other")  # later reads wait for this one
+        fill_read_requests(sim, "b", "GET other")
         sim.run(0.01)
         client.send("GET key", "INCR key")
         sim.run(0.05)

@@ -9,6 +9,7 @@ from respkv.control.migration.messages import GATE_DRAINED, OpenGate
 from respkv.raft.messages import PREVOTE
 from tests.sim.checks.linearizable import FOREVER
 from tests.sim.cluster import Sim
+from tests.sim.executions import fill_read_requests
 from tests.sim.mutations import finds
 from tests.sim.network import raft
 from tests.sim.slot_moves import (
@@ -104,7 +105,7 @@ def test_a_closed_gate_forwards_the_queued_read_of_a_client_that_has_stopped_rea
     with Sim(nodes=4, shards=3, replicas=1) as sim:
         stage(sim, "g", target=2)
         requests = sim.hold(sources="d", targets="b")
-        sim.invoke("d", "GET s{s}")  # later reads queue up behind it
+        fill_read_requests(sim, "d", "GET s{s}")
         sim.run(STEP_S)
         with sim.send("d", "GET s{s}") as client:
             sim.run(STEP_S)

@@ -8,6 +8,7 @@ from respkv.control.membership.reports import MARK_REQUEST, REPORT
 from respkv.peers.messages import MAP
 from respkv.raft.messages import PREVOTE
 from tests.sim.cluster import Sim
+from tests.sim.executions import fill_read_requests
 from tests.sim.mutations import finds
 from tests.sim.slot_moves import STEP_S, hand_over, kill_coordinator_during_handover, stage
 
@@ -56,7 +57,7 @@ def test_queued_reads_of_the_old_epoch_share_no_request_with_later_commands():
     with Sim(nodes=4, shards=3, replicas=1) as sim:
         miss_the_gate(sim)
         requests = sim.hold(sources="d", targets="b")
-        sim.send("d", "GET s{s}")  # later reads queue up behind it
+        fill_read_requests(sim, "d", "GET s{s}")
         sim.run(STEP_S)
         reader, client = sim.send("d", "GET s{g}"), sim.send("d", "GET s{g}")
         wait_until_dropped(sim)
