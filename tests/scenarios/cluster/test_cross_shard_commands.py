@@ -210,3 +210,10 @@ def test_a_blocked_xread_does_not_spin_on_deleted_entries(node: Node) -> None:
     assert node.stats.rounds == 1  # it has resolved `$`; the reads need none
     added = node.client.xadd(node.c, {"f": "v"})
     assert reader.reply() == [[node.c.encode(), [[added.encode(), [b"f", b"v"]]]]]
+
+
+def test_a_move_with_an_invalid_argument_moves_nothing(node: Node) -> None:
+    node.client.rpush(node.b, "job")
+    transaction = node.client.pipeline().execute_command("BLMOVE", node.b, node.c, "LEFT", "RIGHT", "soon")
+    assert "timeout" in str(transaction.execute(raise_on_error=False)[0])
+    assert node.client.keys() == [node.b]

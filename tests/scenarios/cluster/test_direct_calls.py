@@ -216,3 +216,20 @@ def test_a_direct_call_needs_the_open_execution_of_its_round_on_a_current_leader
     assert [type(each) for each in declined] == [Unavailable]
     node.client.script_kill()
     assert ("killed" in str(endless.reply()), node.client.get(node.b)) == (True, None)
+
+
+def test_a_stall_in_a_direct_call_is_announced_before_it_begins(node: Node) -> None:
+    execution, execute, events = node.core.handles[1].leader_role.execution, Participant._execute, []
+
+    def stall(self, part, local, *args):
+        if part.is_called:
+            local.db.suspender.before_slow_step()
+            events.append("stall")
+        return execute(self, part, local, *args)
+
+    with (
+        patch.object(Participant, "_execute", stall),
+        patch.object(execution, "_announce_stall", lambda: events.append("announcement")),
+    ):
+        assert node.client.eval(COUNT, 0, node.b, 2) == 2
+    assert events == ["announcement", "stall"]

@@ -11,6 +11,7 @@ from respkv.peers.messages import Greeting
 from respkv.raft.messages import ACK
 from respkv.reply_limit import CLIENT_BYTES_MAX
 from respkv.server.clients.backlog import NodeBacklog
+from respkv.shard.pipeline.pending_read import READ_PIECES
 from respkv.shard.pipeline.reads import LARGE_REPLIES_S, OVERLAPPED_READS_MAX, SHARED_REQUESTS_MAX
 from respkv.shard.protocol.messages import READ, READ_DONE
 from respkv.tunables import Tunables
@@ -193,3 +194,11 @@ def test_the_leader_reads_a_large_value_only_when_its_link_has_room():
             assert not client.socket.wait(0.1)
             assert sim.send("a", "GET large").outcome(within_s=0.1) == VALUE
         assert client.outcome(within_s=0.5) == VALUE
+
+
+def test_the_pieces_of_a_large_value_are_read_without_a_pause():
+    with Sim(nodes=1) as sim:
+        value = bytes((2 * READ_PIECES + 1) << 20)
+        sim.call("a", [b"SET", b"large", value])
+        sim.run(1)
+        assert sim.send("a", "GET large").outcome(within_s=0.01) == value
