@@ -74,6 +74,19 @@ def test_a_restricted_user_reaches_all_nodes_by_host_name_with_tls(tmp_path: Pat
             archiver.assert_holds(data | write(cluster["n2"]))
 
 
+def test_a_leader_that_rejects_the_login_is_named(tmp_path: Path, directory: FaultyDirectory) -> None:
+    users = "backup on >word +backup +info +cluster|nodes %R~*"
+    with stable_cluster(tmp_path / "data", USER=users) as cluster:
+        n1, n2, _ = cluster.nodes
+        with archiving(directory, Address(n2.host, n2.port, "word", "backup")) as archiver:
+            archiver.assert_holds(write(n2))
+            assert n1.stop() == 0
+            n1.options["USER"] = users.replace("word", "other")
+            cluster.start()
+            cluster.transfer_leadership(n1)
+            wait_until(lambda: "node n1: WRONGPASS" in (backup_field(n2, "problem") or ""), "the report names n1")
+
+
 def test_a_log_header_says_whether_every_log_was_read_to_its_end(tmp_path: Path, directory: FaultyDirectory) -> None:
     with stable_cluster(tmp_path / "data", 1, 2) as cluster:
         with archiving(directory, node := cluster["n1"]) as archiver:

@@ -83,7 +83,7 @@ class _Nodes:
 
     def __init__(self, sim: Sim) -> None:
         self._sim = sim
-        self.responding = self.error = ""
+        self.responding = self.error = self.refusal = ""
 
     def mark_outdated(self) -> None: ...
 

@@ -40,11 +40,12 @@ class Members:
         responding: the status of each node that responded to the last `refresh`, by its own address. `first` may be a
             load balancer.
         error: why none responded; otherwise empty.
+        refusal: the error reply of a node that has rejected the archiver, with its name; otherwise empty.
     """
 
     def __init__(self, first: Address, fallbacks: Sequence[Address] = ()) -> None:
         self.responding: dict[Address, NodeStatus] = {}
-        self.error = ""
+        self.error = self.refusal = ""
         self._first = first
         self._fallbacks = fallbacks
         self._known: list[Address] = []
@@ -78,6 +79,7 @@ class Members:
                     break
             self.responding = {own_address(node, self._first): node for node in found if not node.error}
             self.error = "" if self.responding else found[0].error
+            self.refusal = next((f"node {node.node}: {node.reason}" for node in found if node.refuses), "")
             self._refreshed_at = time.monotonic()
 
     def mark_outdated(self) -> None:
@@ -180,7 +182,8 @@ class LogReader:
         """
         best: LogPage | None = None
         gap: Gap | None = None
-        failure = ClientError(self._members.error or f"shard {shard} has no reachable leader", "CLUSTERDOWN")
+        no_leader = "; ".join(filter(None, (f"shard {shard} has no reachable leader", self._members.refusal)))
+        failure = ClientError(self._members.error or no_leader, "CLUSTERDOWN")
         holders, has_leader_trimmed = self._members.possible_holders(shard), False
         for address in dict.fromkeys([*self._last_used.get(shard, ()), *self._members.responding]):
             try:
