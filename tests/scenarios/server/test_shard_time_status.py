@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from respkv.admin import summary
 from respkv.admin.client import parse_shards
+from respkv.admin.summary import advice
 from respkv.server.metrics import shard_time
 from respkv.server.metrics.prometheus import Metrics
 from respkv.shard.state import clock
@@ -14,7 +14,7 @@ from tests.sim.cluster import Sim
 
 
 def test_the_warning_uses_the_rate_at_which_shard_time_is_corrected():
-    assert summary.SLEW == clock.SLEW
+    assert advice.SLEW == clock.SLEW
 
 
 def test_a_shard_is_reported_as_ahead_after_the_clock_is_set_back(monkeypatch):
