@@ -59,7 +59,10 @@ class TlsFlags:
         return self.urls(text, reports_skipped=True)[0]
 
     def urls(self, text: str, *, reports_skipped: bool = False) -> list[str]:
-        """Works like `url`, but the URLs of the other nodes follow."""
+        """Works like `url`, but the URLs of the other nodes follow.
+
+        By default it prints nothing about skipped nodes, because its callers are services that log JSON.
+        """
         given = _split(text, "--url")
         _require_tls(asdict(self), given, "--url")
         urls = [_with_tls(with_password(url), self.options(), "--", VARIABLE_PREFIX) for url in given]

@@ -25,7 +25,7 @@ from respkv.system import platform
 AUTH_VARIABLE: Final = "RESPKVCLI_AUTH"
 SOURCE_AUTH_VARIABLE: Final = "RESPKVCLI_SOURCE_AUTH"
 
-_URL_PASSWORD: Final = re.compile(r"(?:[^:@]*://?)?[^:@]*:(.+)@|.*[?&](?:ssl_)?password=(.+)", re.DOTALL)
+_URL_PASSWORD: Final = re.compile(r"(?:[^:@]*://?)?[^:]*:(.+)@|.*[?&](?:ssl_)?password=(.+)", re.DOTALL)
 # Also matches misspelled flags and redis-cli's -a, but no flag that names a file.
 _PASSWORD_FLAG: Final = re.compile(r"-a|-.*(pass|secret|auth$).*(?<!-file)")
 # A flag and the character that joins it to a value. One word may hold a flag and its value, or a whole command line.

@@ -117,7 +117,7 @@ class Import:
 def is_address(source: str) -> bool:
     """Whether `source` names a server rather than a file. As with --url, `host:port` is enough."""
     return source.startswith(("redis://", "rediss://", "valkey://", "valkeys://")) or (
-        re.fullmatch(r"[^/]+:[0-9]+", source) is not None and not Path(source).exists()
+        re.fullmatch(r"[^/]+:[0-9]+(/[0-9]+)?(,.+)?", source) is not None and not Path(source).exists()
     )
 
 

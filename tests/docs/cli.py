@@ -137,8 +137,9 @@ def section() -> Iterator[str]:
         " URLs, each with its scheme. Either all nodes use TLS, or none."
     )
     yield paragraph(
-        f"A tool tries the nodes in order, and skips one that is unreachable, loading or silent for {ANSWER_S:g} s. A"
-        " wrong password ends the search. Standard error names the selected node if it is not the first. The archiver"
+        f"A tool tries the nodes in order, and skips one that is unreachable or silent for {ANSWER_S:g} s. A node that"
+        " is not ready, for example because it is cut off from the majority, is used only if no other is. A wrong"
+        " password ends the search. Standard error names the selected node if it is not the first. The archiver"
         " and the archive follower omit that message, and also reconnect through the other nodes. `respkv health` and"
         " `respkv config` concern one node, so they refuse a list."
     )

@@ -12,6 +12,7 @@ from respkv.admin.backup.nodes import Members
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import query_node
 from respkv.cli import main, standby, urls
+from tests.support.cluster import running_cluster, running_redis, wait_until
 from tests.support.running import respkv
 
 HOST = "127.0.0.1"
@@ -55,6 +56,23 @@ def test_both_servers_of_a_comparison_may_be_lists(port, down):
 def test_a_hanging_node_is_skipped(port, hanging, monkeypatch, capsys):
     monkeypatch.setenv("RESPKVCLI_URL", f"{hanging},{HOST}:{port}")
     assert (main(["shell", "PING"]), capsys.readouterr().out) == (0, "PONG\n")
+
+
+@pytest.mark.slow
+def test_a_node_without_a_majority_is_the_last_choice(port, down, tmp_path, capsys):
+    with running_cluster(tmp_path) as cluster:
+        for node in cluster.nodes[1:]:
+            node.kill()
+        alone = f"{HOST}:{cluster.port}"
+        wait_until(lambda: main(["health", "--url", alone]), "the node is not ready")
+        assert main(["shell", "--url", f"{alone},{HOST}:{port}", "SET", "k", "1"]) == 0
+        assert f"using {HOST}:{port} instead of {alone} (" in capsys.readouterr().err
+        assert main(["shell", "--url", f"{down},{alone},{down}", "PING"]) == 0
+
+
+def test_redis_is_selected_without_a_readiness_check(port, tmp_path):
+    with running_redis(tmp_path) as redis_port:
+        assert urls.first_answering([Address(HOST, redis_port), Address(HOST, port)]) == (0, [])
 
 
 def test_one_error_names_every_node_if_none_answers(down, hanging, monkeypatch, capsys):

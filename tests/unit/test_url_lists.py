@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from respkv.cli.credentials import masked
+from respkv.cli.transfer import is_address
 from respkv.cli.urls import split_database, split_list
 
 
@@ -22,6 +23,7 @@ def test_a_comma_in_a_login_or_query_separates_nothing(url):
         ("a:1, [::1]:2", "redis://a:1 redis://[::1]:2"),
         ("rediss://u:p,q@a,b/2?sni=c", "rediss://u:p,q@a/2?sni=c rediss://u:p,q@b/2?sni=c"),
         ("redis://:p,q@a/1,valkey://:r@b/1", "redis://:p,q@a/1 valkey://:r@b/1"),
+        ("u:p,q@a:1, u:p,q@b:2,c:3", "redis://u:p,q@a:1 redis://u:p,q@b:2 redis://u:p,q@c:3"),
         ("rediss://a?sni=x,rediss://b", "rediss://a?sni=x rediss://b"),
     ],
 )
@@ -37,7 +39,13 @@ def test_the_nodes_must_agree_on_tls_and_the_database(text):
 
 @pytest.mark.parametrize(
     ("url", "rest", "database"),
-    [("a:1/2", "a:1", 2), ("redis://a/0", "redis://a", None), ("rediss://a?sni=b&db=3", "rediss://a?sni=b", 3)],
+    [
+        ("a:1/2", "a:1", 2),
+        ("redis://a/0", "redis://a", None),
+        ("rediss://a?sni=b&db=3", "rediss://a?sni=b", 3),
+        ("a/0?db=2", "a", 2),
+        ("a?db=", "a?db=", None),
+    ],
 )
 def test_the_database_is_in_the_path_or_the_query(url, rest, database):
     assert split_database(url) == (rest, database)
@@ -49,5 +57,11 @@ def test_an_unclear_database_is_rejected(url):
         split_database(url)
 
 
-def test_every_password_of_a_list_is_masked():
-    assert "secret" not in masked(["--url", "redis://u@a,redis://:secret@b,redis://:secret@c"])[1]
+@pytest.mark.parametrize("first", ["redis://u@a", "u@a", "u@a:1", "a"])
+def test_every_password_of_a_list_is_masked(first):
+    assert "secret" not in masked(["--url", f"{first},redis://:secret@b,redis://:secret@c"])[1]
+
+
+@pytest.mark.parametrize("source", ["a:1/2", "a:1,b:2/2", "a:1,redis://:p@b"])
+def test_an_import_recognizes_a_source_without_a_scheme(source):
+    assert is_address(source)
