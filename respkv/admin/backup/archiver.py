@@ -38,7 +38,10 @@ _RIVAL_REMEDY: Final = "see `respkv backup list`, and stop the one that belongs 
 
 
 class Archiver:
-    """Archives the cluster of the node at `first` in `destination`, until `stop` is set. `Members` uses `fallbacks`."""
+    """Archives the cluster of the node at `first` in `destination`, until `stop` is set.
+
+    `fallbacks` are further addresses of that cluster, for when no known member responds.
+    """
 
     def __init__(
         self,

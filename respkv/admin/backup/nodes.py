@@ -197,7 +197,8 @@ class LogReader:
                 gap = OtherHistory("the cluster has another history id")
             elif index < page.base_index:
                 holders.discard(address)
-                has_leader_trimmed |= self._members.leads(address, shard)  # without a leader, the wait has no limit
+                # Only the leader counts: while a shard has none, the archiver keeps retrying and declares no gap.
+                has_leader_trimmed |= self._members.leads(address, shard)
             elif page.is_complete or sum(len(entry[0]) for entry in page.entries[1:]) >= _FULL_PAGE_BYTES:
                 self._last_used[shard] = [address]
                 self._end_wait(shard, index)
