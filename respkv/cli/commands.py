@@ -129,14 +129,15 @@ them. A SELECT after MULTI is first tried on a second connection.
 
 The input may be UTF-16, and have byte-order marks, CRLF or CR line ends, and
 comment lines that start with #. A line is rejected if it has unbalanced quotes,
-a stray CR, "# text" after a command, or CLIENT REPLY OFF or SKIP. Nothing
-of a file is then sent; a pipe stops at that line.
+a stray CR or byte-order mark, "# text" after a command, or CLIENT REPLY OFF or
+SKIP. Nothing of a file is then sent; a pipe stops at that line.
 
 Each line waits for its reply, so load data with --pipe, which sends many
-commands at a time under the same rules. It also reads RESP, rejects SUBSCRIBE
-and MONITOR, and ends with the numbers of errors and replies. If the connection
-breaks, it names the lines that may have been applied. A truncated RESP command
-is an error, but a last line of text needs no line end.
+commands at a time under the same rules. It also reads RESP, and ends with the
+numbers of errors and replies. If the connection breaks, it names the lines that
+may have been applied. It treats these as errors: SUBSCRIBE, MONITOR, a command
+after QUIT, a transaction that WATCH aborts, and a truncated RESP command. A last
+line of text needs no line end.
 
 If --url lists several nodes, the shell stays with the first that answers, and
 names it on standard error unless it is the first of the list. Give only one

@@ -61,6 +61,7 @@ def test_a_misplaced_option_sends_nothing(shell, wire, words):
     ("lines", "status", "value"),
     [
         (b'SET k "a\\x00 b"\r\n\nquit\nDEL k\n', 0, b"a\0 b"),
+        (b"SET k 1\nQuit\n'", 0, b"1"),
         (b"NOSUCH\nSET k 1", 1, b"1"),
         (b"MULTI\nSET k a\nINCR k\nEXEC\n", 1, b"a"),
         (b"MULTI\nSET k 1\nSET j 'a\nEXEC\n", 1, None),
@@ -339,7 +340,7 @@ def test_options_that_would_have_no_effect_are_refused(shell, words):
     assert shell(*words.split())[:2] == (2, b"")
 
 
-@pytest.mark.parametrize("words", ["--stat", "-r 3 PING", "-3 PING", "--user a PING", "--csv", "--rdb=file"])
+@pytest.mark.parametrize("words", ["--stat", "-r 3 PING", "-3 PING", "--user a PING", "--csv", "--rdb=file", "-v"])
 def test_a_missing_flag_of_redis_cli_gets_a_hint(shell, words):
     status, _, errors = shell(*words.split())
     assert (status, b"lacks this option of redis-cli" in errors) == (2, True)
@@ -363,6 +364,8 @@ def test_pipe_sends_many_commands_per_round_trip(shell, wire, monkeypatch):
         (b"MULTI\nSET j a\nINCR j\nEXEC\n" * 2, b"line 9: ERR value"),
         (b"SUBSCRIBE c\nSET k 3\n", b"line 3: --pipe prints no messages"),
         (b"CLIENT REPLY OFF\nSET k 3\n", b"line 3: the shell needs every reply"),
+        (b"QUIT\nSET k 3\n", b"line 3: more commands follow"),
+        (b"WATCH j\nSET j 1\nMULTI\nSET k 3\nEXEC\n", b"line 7: the transaction was not applied"),
         (b"HELLO 3\nCLIENT TRACKING ON\n" + b"GET j\nSET j 1\nUNSUBSCRIBE a b\n" * 2 + b"SET k\n", b"line 11: ERR"),
         (b"*2\r\n$4\r\nECHO\r\n$3\r\na\nb\r\nSET k\n", b"line 9: ERR wrong number"),
         (b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5\r\nab", b"line 3: the input ends inside"),
@@ -377,6 +380,17 @@ def test_pipe_keeps_the_rules_of_piped_input(shell, wire, lines, problem):
     status, _, errors = shell("--pipe", stdin=b"SET k 1\nSET k 2\n" + lines)
     assert (status, wire("GET k")) == (1, b"2")
     assert problem in errors
+
+
+def test_pipe_may_end_with_quit(shell, wire):
+    assert (shell("--pipe", stdin=b"INCR k\nINCR k\nQUIT\n\n")[0], wire("GET k")) == (0, b"2")
+
+
+def test_an_open_transaction_keeps_no_values(port):
+    with closing(Session(Address("localhost", port), 0, is_raw=True, is_quiet=True)) as session:
+        for command in (b"MULTI", b"SELECT 1", b"SET k value"):
+            session.run(command.split())
+        assert session.queued == [[b"SELECT", b"1"], [b"SET"]]
 
 
 def test_pipe_sends_nothing_of_a_truncated_file(shell, wire):
@@ -395,6 +409,7 @@ def test_pipe_does_not_wait_for_more_input_and_reports_a_lost_connection(port, w
     assert b"may have been applied" in errors
 
 
-def test_a_port_flag_before_the_url_is_blamed_itself(capsys):
-    assert main(["shell", "-p", "1", "--url", "localhost:1", "PING"]) == 2
-    assert "-p: unknown option; this command takes the server's address" in capsys.readouterr().err
+@pytest.mark.parametrize("flag", ["-p", "--host", "-a", "--pass"])
+def test_a_connection_flag_of_redis_cli_before_the_url_is_blamed_itself(capsys, flag):
+    assert main(["shell", flag, "1", "--url", "localhost:1", "PING"]) == 2
+    assert f"{flag}: unknown option; " in capsys.readouterr().err

@@ -78,8 +78,8 @@ def test_ambiguous_lines_are_rejected(data, problem):
         read(data)
 
 
-def test_nothing_is_read_after_quit():
-    assert read(b"PING\nQuit\n'") == [(1, [b"PING"])]
+def test_resp_may_start_with_a_byte_order_mark():
+    assert list(read_commands(io.BytesIO(b"\xef\xbb\xbf*1\r\n$4\r\nPING\r\n"), accepts_resp=True)) == [(1, [b"PING"])]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])

@@ -5,19 +5,22 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from io import BufferedIOBase
-from itertools import chain, repeat
+from itertools import chain, repeat, takewhile
 from typing import Final
 
 from respkv.admin.client import ClientError
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error
 from respkv.cli.shell import prerequisites
-from respkv.cli.shell.lines import InputError, read_commands
-from respkv.cli.shell.replies import ARRAY, Reply
+from respkv.cli.shell.lines import InputError, is_quit, read_commands
+from respkv.cli.shell.replies import ARRAY, NULL, Reply
 from respkv.cli.shell.session import NOT_PIPELINED, STREAMING, Session, packed
 
 PIPELINE_BYTES_MAX: Final = 1 << 16
-"""A pipeline fits in the socket buffers, so sending it cannot block on a server that waits for us to read replies."""
+"""A pipeline fits in the socket buffers, so sending it cannot block on a server that waits for us to read replies.
+
+A larger command is sent alone, and has no reply before it has arrived.
+"""
 _NAMES_MAX: Final = 1000
 
 _Command = tuple[int, Sequence[bytes]]  # with its line number
@@ -37,7 +40,10 @@ class Batch:
         self._transaction: list[int] = []  # the lines of MULTI and of the queued commands
 
     def run(self, stream: BufferedIOBase) -> int:
-        """Returns the exit status. It stops at a line that cannot be sent, or a transaction would commit without it."""
+        """Returns the exit status.
+
+        It stops at a line that cannot be sent, because a transaction would otherwise commit without that line.
+        """
         consequence = "nothing was sent"
         try:
             if stream.seekable():  # a file can be checked as a whole, unlike a pipe
@@ -57,7 +63,7 @@ class Batch:
         return int(self._errors > 0)
 
     def _read(self, stream: BufferedIOBase) -> Iterator[_Command]:
-        return read_commands(stream)
+        return takewhile(lambda command: not is_quit(command[1]), read_commands(stream))
 
     def _send_all(self, commands: Iterable[_Command]) -> None:
         for number, words in commands:
@@ -79,6 +85,8 @@ class Batch:
             print_error(f"line {number} was interrupted and may have been applied; the later lines were not sent")
             raise
         self._record(number, reply, is_exec_result=queued is not None and reply.kind == ARRAY)
+        if self._session.is_quiet and queued is not None and reply.kind == NULL:  # nothing else would show it
+            self._report(number, "the transaction was not applied, because a watched key has changed")
         if prerequisites.has_failed(words, reply, queued):
             raise _Stopped(f"line {number} has failed, and the later lines depend on it, so they were not sent")
 
@@ -90,18 +98,22 @@ class Batch:
             results = zip(chain(self._transaction[1:], repeat(number)), reply.items, strict=False)
         for line, result in results:
             if (text := result.error) is not None:
-                print_error(f"line {line}: {text.decode(errors='backslashreplace')}")
-                self._errors += 1
+                self._report(line, text.decode(errors="backslashreplace"))
         if self._session.queued is None:
             self._transaction.clear()
         elif reply.error is None:
             self._transaction.append(number)
 
+    def _report(self, line: int, error: str) -> None:
+        print_error(f"line {line}: {error}")
+        self._errors += 1
+
 
 class PipelinedBatch(Batch):
     """Sends many commands at a time, accepts RESP too, and ends with redis-cli's summary.
 
-    A prerequisite is sent alone. So is the first command of each name, which may be a misspelled prerequisite.
+    A prerequisite is sent alone. So is the first command of each name: if its reply shows that it is a misspelled
+    prerequisite, the input stops there.
     """
 
     def __init__(self, session: Session) -> None:
@@ -117,9 +129,14 @@ class PipelinedBatch(Batch):
             print(f"errors: {self._errors}, replies: {self._replies}")
 
     def _read(self, stream: BufferedIOBase) -> Iterator[_Command]:
+        # Flushing before each read keeps a slow producer from delaying the commands that it has written.
+        commands = read_commands(stream, accepts_resp=True, before_read=self._flush)
         try:
-            # Flushing before each read keeps a slow producer from delaying the commands that it has written.
-            for number, words in read_commands(stream, accepts_resp=True, before_read=self._flush):
+            for number, words in commands:
+                if is_quit(words):
+                    if next(commands, None) is not None:  # the summary would claim that they were sent
+                        raise InputError(f"line {number}: more commands follow this one, which ends the input")
+                    break
                 if words[0].lower() in STREAMING:
                     raise InputError(f"line {number}: --pipe prints no messages, so it does not subscribe or monitor")
                 yield number, words

@@ -34,7 +34,7 @@ class InputError(ValueError):
 def read_commands(
     stream: BufferedIOBase, *, accepts_resp: bool = False, before_read: Callable[[], None] = lambda: None
 ) -> Iterator[tuple[int, list[bytes]]]:
-    """Yields each command with the number of its first line as it arrives, until `quit`.
+    """Yields each command with the number of its first line as it arrives.
 
     An InputError names that line. `before_read` is called whenever the next read may wait for more input.
     """
@@ -42,14 +42,12 @@ def read_commands(
     lines = _lines(_chunks(stream, before_read))
     try:
         for line in lines:
-            if accepts_resp and line.startswith((b"*", b"$")):
-                words = _parse_resp(line, lines)
+            if accepts_resp and line.startswith((b"*", b"$", _BOM + b"*")):
+                words = _parse_resp(line.removeprefix(_BOM), lines)
                 line_count = 1 + sum(2 + word.count(b"\n") for word in words)
             else:
                 words, line_count = parse_line(line), 1
             if words:
-                if is_quit(words):
-                    return
                 yield number, words
             number += line_count
     except InputError as error:

@@ -9,7 +9,9 @@ from respkv.admin.tls import FLAGS
 from respkv.config import ConfigError
 
 _CONNECTION_OPTIONS: Final = ("--url", "--database", "-n", *(f"--{name}" for name in FLAGS))
-_WITH_VALUE: Final = (*_CONNECTION_OPTIONS, "--pattern", "-p", "-u")  # the parser explains the last two
+# `respkv.cli.commands` has the hints for these flags of redis-cli, because they apply to every tool.
+_COMMON_MISTAKES: Final = ("-a", "--pass", "--host", "--hostname", "-p", "--port", "-u", "--uri")
+_WITH_VALUE: Final = (*_CONNECTION_OPTIONS, "--pattern", *_COMMON_MISTAKES)
 _REMEDIES: Final = {
     "-s": "the shell connects over TCP, with --url HOST:PORT",
     "--user": "put the user in the URL, as in --url redis://USER@HOST:PORT",
@@ -17,6 +19,7 @@ _REMEDIES: Final = {
     "-e": "an error reply always gives the exit status 1",
     "-2": "the shell starts in RESP2",
     "-3": "send HELLO 3 as the first line of the input",
+    "-v": "`respkv --version` prints the version",
     "-X": "-x reads the last argument from standard input",
     "-r -i": "run the command in a loop, or with watch",
     "--cacertdir": "--cacert also takes a directory",
@@ -24,6 +27,7 @@ _REMEDIES: Final = {
     "--rdb --functions-rdb": "`respkv export` writes an RDB file",
     "--stat": "`respkv top` shows live activity",
     "--cluster": "see `respkv status`, `respkv node --help` and `respkv shard --help`",
+    "--cursor": "--scan always starts at the beginning; send SCAN to continue from a cursor",
     "--eval": "send the script with EVAL, or with -x SCRIPT LOAD",
     "--pipe-timeout": "--pipe waits for every reply; limit its time with timeout(1)",
     "-4 -6 -d -D -t --bigkeys --count --csv --hotkeys --intrinsic-latency --json --keystats --latency --latency-dist "

@@ -12,6 +12,7 @@ import hiredis
 
 from respkv.admin.client import Address, Client, ClientError, encoded, error_code
 from respkv.cli.shell import replies
+from respkv.cli.shell.prerequisites import is_prerequisite
 from respkv.cli.shell.replies import ARRAY, ERROR, PUSH, STATUS, Reply
 
 _LOGIN_S: Final = 10.0
@@ -109,14 +110,14 @@ class Session:
     transaction.
 
     Attributes:
-        queued: the commands of the open transaction, or None.
+        queued: the commands of the open transaction, or None. Only prerequisites keep their arguments.
     """
 
     def __init__(self, address: Address, database: int, *, is_raw: bool, is_quiet: bool = False) -> None:
         self.address = address
         self.queued: list[Sequence[bytes]] | None = None
         self._is_raw = is_raw
-        self._is_quiet = is_quiet
+        self.is_quiet = is_quiet
         login = (address.user, address.password) if address.user else (address.password,)
         self._state = _State(
             auth=encoded(login) if address.password else (), select=[b"%d" % database] if database else ()
@@ -206,7 +207,7 @@ class Session:
 
     def _print_next(self, connection: _Connection, words: Sequence[bytes]) -> Reply:
         reply = connection.read_reply()
-        if self._is_quiet:
+        if self.is_quiet:
             return reply
         is_report = words[0].lower() in _REPORTS or b" ".join(words[:2]).lower() in _REPORTS
         if is_report and reply.kind in (replies.STRING, replies.VERBATIM):
@@ -219,7 +220,7 @@ class Session:
         """Records how the command has changed the connection."""
         name, queued = words[0].lower(), self.queued
         if queued is not None and reply == _QUEUED:
-            queued.append(words)
+            queued.append(words if is_prerequisite(words) else words[:1])
         elif name == b"exec" and queued is not None:
             self.queued = None
             if reply.kind == ARRAY:
