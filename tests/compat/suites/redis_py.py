@@ -4,7 +4,7 @@
 
 This repository contains no redis-py code. DIRECTORY holds its source, and FILE is the Python interpreter of an
 environment with its test dependencies (pytest, pytest-asyncio, pytest-timeout, numpy, pybreaker, aiohttp, xxhash,
-opentelemetry-sdk ...). Some tests depend on the topology of redis-py's own runs, so it is reproduced: a node's
+hiredis, opentelemetry-sdk ...). Some tests depend on the topology of redis-py's own runs, so it is reproduced: a node's
 standalone view on port 6379 and, with `--cluster`, six nodes from port 16379 up, three leaders and three followers.
 With fewer `--nodes`, no node is only a follower.
 
