@@ -11,10 +11,11 @@ from cyclopts import Group, Parameter
 
 from respkv import suggestions
 from respkv.admin.client import Address, uses_tls
+from respkv.admin.probe import first_answering
 from respkv.admin.tls import FLAGS, VARIABLE_PREFIX, TlsOptionError, TlsOptions, move_to_environment
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, with_password
 from respkv.cli.output import print_error, resolve_path_argument
-from respkv.cli.urls import first_answering, split_database, split_list
+from respkv.cli.urls import split_database, split_list
 from respkv.config import ConfigError, parsing
 
 DEFAULT_URL: Final = "redis://127.0.0.1:6379"
@@ -56,19 +57,17 @@ class TlsFlags:
 
         Raises ConfigError and ClientError.
         """
-        return self.urls(text, reports_skipped=True)[0]
+        urls = self.urls(text)
+        index = _select(urls, _name_of(text, "--url"))
+        suggestions.use_server(_split(text, "--url")[index], asdict(self))
+        return urls[index]
 
-    def urls(self, text: str, *, reports_skipped: bool = False) -> list[str]:
-        """Works like `url`, but the URLs of the other nodes follow.
-
-        By default it prints nothing about skipped nodes, because its callers are services that log JSON.
-        """
+    def urls(self, text: str) -> list[str]:
+        """Returns the URLs of all nodes in `text`, for a service that selects one itself. Raises ConfigError."""
         given = _split(text, "--url")
         _require_tls(asdict(self), given, "--url")
-        urls = [_with_tls(with_password(url), self.options(), "--", VARIABLE_PREFIX) for url in given]
-        index = _select(urls, _name_of(text, "--url"), reports_skipped=reports_skipped)
-        suggestions.use_server(given[index], asdict(self))
-        return urls[index:] + urls[:index]
+        suggestions.use_server(given[0], asdict(self))
+        return [_with_tls(with_password(url), self.options(), "--", VARIABLE_PREFIX) for url in given]
 
     def single_url(self, text: str) -> str:
         """Works like `url` for a command that concerns one particular node, and so must not fall back to another."""
@@ -134,14 +133,14 @@ def _split(text: str, argument: str) -> list[str]:
         return split_list(text)
 
 
-def _select(urls: Sequence[str], argument: str, *, reports_skipped: bool = True) -> int:
+def _select(urls: Sequence[str], argument: str) -> int:
     """Returns the index of the URL to use. A single node is not probed, since its tool reports any failure."""
     if len(urls) == 1:
         return 0
     with parsing(argument):
         addresses = [Address.parse(split_database(url)[0]) for url in urls]
     index, skipped = first_answering(addresses)
-    if skipped and reports_skipped:
+    if skipped:
         print_error(f"using {addresses[index]} instead of {', '.join(skipped)}")
     return index
 

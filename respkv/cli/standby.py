@@ -12,6 +12,7 @@ from respkv.admin.backup.objects import Archive
 from respkv.admin.backup.target import check_empty, check_standby
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import NodeStatus, gather, query_node
+from respkv.admin.probe import first_answering
 from respkv.admin.standby.follower import ArchiveFollower
 from respkv.admin.standby.position import StandbyError
 from respkv.admin.transfer.pipeline import Pipeline
@@ -40,7 +41,9 @@ class _Nodes:
             if not self._history or node.info.get("history_id") != self._history:
                 raise ClientError(node.error or f"{address} is not a node of the standby; check --url")
             self._members.append(address)
-        return Pipeline(address)
+        link = Pipeline(address)
+        log.get_logger().info("standby_connected", address=str(address))
+        return link
 
     def query_all(self) -> list[NodeStatus]:
         """Queries the current members, through the first known one that responds."""
@@ -60,12 +63,13 @@ def run(
     if metrics_port is not None and metrics_port not in range(1, 65536):
         raise ConfigError("--metrics-port", "must be between 1 and 65535")
     scope, received = request.scope, list[int]()
-    address, *fallbacks = (target_address(url, scope.database) for url in urls)
+    listed = [target_address(url, scope.database) for url in urls]
+    address = listed.pop(first_answering(listed)[0])
     log.setup("info", log_format)
     try:
         catalog = Catalog(Archive(destination_of(request.destination)))
         check_standby(address, scope, {each.history for each in catalog.periods()})
-        nodes = _Nodes(address, fallbacks)
+        nodes = _Nodes(address, listed)
         follower = ArchiveFollower(
             catalog,
             request.timeline,

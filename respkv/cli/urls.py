@@ -1,4 +1,4 @@
-"""Parses the URLs of the command line, and selects a node from a list.
+"""Parses the URLs of the command line.
 
 A *URL list* is one or more URLs, separated by commas. A URL may itself have several hosts, which share its scheme,
 login, database and query: `rediss://admin@a:6379,b:6379/2`. The login may be repeated before each host. Passwords can
@@ -8,19 +8,14 @@ contain commas, so everything else up to a URL's last `@` is its login.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from typing import Final
 
-from respkv.admin.client import Address, Client, ClientError, uses_tls
-from respkv.admin.probe import Problem, readiness_problem
+from respkv.admin.client import uses_tls
 
-ANSWER_S: Final = 3.0
-"""How long a listed node may take to accept a connection, and to send each reply."""
 _NEXT_URL: Final = re.compile(r",\s*(?=[a-zA-Z]+://)")
 _PARTS: Final = re.compile(r"(?P<scheme>[a-zA-Z]+://)?(?P<login>.*@)?(?P<hosts>[^?]*)(?P<query>.*)", re.DOTALL)
 _FIRST_LOGIN: Final = re.compile(r"(?:[a-zA-Z]+://)?([^@]+@)")
 _DATABASE: Final = re.compile(r"[0-9]{1,9}")
-_LOGIN_ERRORS: Final = ("NOAUTH", "NOPERM", "WRONGPASS")
 
 
 def split_list(text: str) -> list[str]:
@@ -70,32 +65,3 @@ def _parts(url: str) -> tuple[str, ...]:
     match = _PARTS.fullmatch(url)
     assert match is not None  # every part is optional
     return match.groups("")
-
-
-def first_answering(addresses: Sequence[Address]) -> tuple[int, list[str]]:
-    """Returns the index of the first node that answers, and why each earlier one was skipped. Raises ClientError.
-
-    A rejected login is an answer, which the tool then reports. A node that cannot serve, because it is loading or
-    cut off from the majority, is selected only if no other node can.
-    """
-    problems: list[str] = []
-    not_serving: list[int] = []
-    for index, address in enumerate(addresses):
-        try:
-            with Client(address, ANSWER_S) as client:
-                client.call("PING")
-        except ClientError as error:
-            if error.code in _LOGIN_ERRORS:
-                return index, problems
-            problem = Problem(str(error).removeprefix(f"cannot connect to {address}: "), bool(error.code))
-        else:
-            found = readiness_problem(address, ANSWER_S)
-            if found is None or not found.has_answered:  # Redis has no readiness check
-                return index, problems
-            problem = found
-        problems.append(f"{address} ({problem.reason})")
-        if problem.has_answered:
-            not_serving.append(index)
-    if not not_serving:
-        raise ClientError(f"no node answers: {', '.join(problems)}")
-    return not_serving[0], problems[: not_serving[0]]

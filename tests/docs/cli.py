@@ -13,12 +13,12 @@ from dataclasses import fields
 
 from cyclopts import App, Argument
 
+from respkv.admin.probe import ANSWER_S
 from respkv.admin.tls import VARIABLE_PREFIX, TlsOptions
 from respkv.cli.commands import app
 from respkv.cli.connection import TLS_HELP
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE
 from respkv.cli.shell.prompt import HISTORY_VARIABLE
-from respkv.cli.urls import ANSWER_S
 from respkv.config import options
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.suggestions import URL_VARIABLE
@@ -140,7 +140,8 @@ def section() -> Iterator[str]:
         f"A tool tries the nodes in order, and skips one that is unreachable or silent for {ANSWER_S:g} s. A node that"
         " is not ready, for example because it is cut off from the majority, is used only if no other is. A wrong"
         " password ends the search. Standard error names the selected node if it is not the first. The archiver"
-        " and the archive follower omit that message, and also reconnect through the other nodes. `respkv health` and"
+        " and the archive follower omit that message, and also reconnect through the other nodes. If no node answers,"
+        " the archiver keeps trying, and the other tools exit with 1. `respkv health` and"
         " `respkv config` concern one node, so they refuse a list."
     )
     yield paragraph(

@@ -7,11 +7,15 @@ import socket
 from contextlib import closing
 
 import pytest
+from structlog.testing import capture_logs
 
+from respkv.admin import probe
+from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.nodes import Members
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import query_node
-from respkv.cli import main, standby, urls
+from respkv.cli import main, standby
+from tests.support.archiving import ArchiverProcess, wait_restorable
 from tests.support.cluster import running_cluster, running_redis, wait_until
 from tests.support.running import respkv
 
@@ -72,11 +76,11 @@ def test_a_node_without_a_majority_is_the_last_choice(port, down, tmp_path, caps
 
 def test_redis_is_selected_without_a_readiness_check(port, tmp_path):
     with running_redis(tmp_path) as redis_port:
-        assert urls.first_answering([Address(HOST, redis_port), Address(HOST, port)]) == (0, [])
+        assert probe.first_answering([Address(HOST, redis_port), Address(HOST, port)]) == (0, [])
 
 
 def test_one_error_names_every_node_if_none_answers(down, hanging, monkeypatch, capsys):
-    monkeypatch.setattr(urls, "ANSWER_S", 0.05)
+    monkeypatch.setattr(probe, "ANSWER_S", 0.05)
     assert main(["verify", "--url", f"redis://:secret@{down},{hanging}"]) == 1
     expected = f"respkv: no node answers: {down} (Connection refused), {hanging} (no answer: timed out)\n"
     assert capsys.readouterr().err == expected
@@ -118,10 +122,23 @@ def test_the_archiver_finds_its_cluster_through_a_fallback(port, down):
     assert len(members.responding) == 1
 
 
+@pytest.mark.slow
+def test_the_archiver_waits_until_a_listed_node_answers(down, tmp_path):
+    with running_cluster(tmp_path / "data", 1) as cluster:
+        node, archive = cluster["n1"], tmp_path / "archive"
+        assert node.stop() == 0
+        with ArchiverProcess(str(archive), tmp_path / "log") as archiver:
+            archiver.start(f"{down},{HOST}:{node.port}")
+            wait_until(lambda: "no node answers" in archiver.log(), "the archiver has tried both nodes")
+            node.start()
+            wait_restorable(DirectoryDestination(archive), archiver.check_running)
+
+
 def test_the_archive_follower_uses_only_fallbacks_of_its_standby(port, protected):
     nodes = standby._Nodes(Address(HOST, port), [Address.parse(f":a,b@{protected}"), Address("localhost", port)])
     nodes.connect_next().close()
     with pytest.raises(ClientError, match="not a node of the standby"):
         nodes.connect_next()
-    with closing(nodes.connect_next()) as link:
+    with capture_logs() as events, closing(nodes.connect_next()) as link:
         assert link.call("PING") == b"PONG"
+    assert [(each["event"], each["address"]) for each in events] == [("standby_connected", f"localhost:{port}")]

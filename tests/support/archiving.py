@@ -166,10 +166,11 @@ class ArchiverProcess:
     def __exit__(self, *_error: object) -> None:
         self.kill()
 
-    def start(self, node: NodeProcess) -> None:
+    def start(self, node: NodeProcess | str) -> None:
+        url = node if isinstance(node, str) else f"redis://{node.host}:{node.port}"
         with self._log_file.open("ab") as log:
             self._process = subprocess.Popen(
-                [*self._command, "--url", f"redis://{node.host}:{node.port}"],
+                [*self._command, "--url", url],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -40,7 +40,7 @@ _RIVAL_REMEDY: Final = "see `respkv backup list`, and stop the one that belongs 
 class Archiver:
     """Archives the cluster of the node at `first` in `destination`, until `stop` is set.
 
-    `fallbacks` are further addresses of that cluster, for when no known member responds.
+    `fallbacks` are further addresses of that cluster, in case that node does not respond.
     """
 
     def __init__(

@@ -13,6 +13,7 @@ import msgspec
 from respkv.admin.backup.sequencer import Gap
 from respkv.admin.client import Address, Client, ClientError, is_transient, parse_info
 from respkv.admin.overview import NodeStatus, gather, own_address
+from respkv.admin.probe import first_answering
 from respkv.admin.transfer.export.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
 from respkv.errors import KnownError
 from respkv.shard.protocol.backup import ArchiverReport, LogPage, SnapshotInfo
@@ -34,7 +35,7 @@ class OtherHistory(Gap):
 class Members:
     """The nodes of the cluster to which the node at `first` belongs. Any thread may call any method.
 
-    `fallbacks` are further addresses of that cluster, which are tried when no known member responds.
+    `fallbacks` are further addresses of that cluster, which are tried at the start, and when no known member responds.
 
     Attributes:
         responding: the status of each node that responded to the last `refresh`, by its own address. `first` may be a
@@ -47,13 +48,14 @@ class Members:
         self.responding: dict[Address, NodeStatus] = {}
         self.error = self.refusal = ""
         self._first = first
-        self._fallbacks = fallbacks
+        self._listed = (first, *fallbacks)
         self._known: list[Address] = []
         self._refreshing = Lock()
         self._refreshed_at = float("-inf")
 
     def check_login(self) -> None:
-        """Raises ClientError unless `first` is a node that lets the user list the members."""
+        """Raises ClientError unless the first address that answers is a node that lets the user list the members."""
+        self._first = self._listed[first_answering(self._listed)[0]]
         with Client(self._first, _TIMEOUT_S) as node:
             if "node" not in parse_info(node.text("INFO", "everything")):
                 raise ClientError(f"{self._first} is not a respkv node; check --url", "DENIED")
@@ -69,7 +71,7 @@ class Members:
             if time.monotonic() - self._refreshed_at < _REFRESH_S:
                 return
             found: list[NodeStatus] = []
-            for seed in dict.fromkeys([*self.responding, *self._known, self._first, *self._fallbacks]):
+            for seed in dict.fromkeys([*self.responding, *self._known, self._first, *self._listed]):
                 nodes = gather(seed)
                 if is_same := any(node.info.get("history_id") == history for node in nodes):
                     self._known = [own_address(node, self._first) for node in nodes]
