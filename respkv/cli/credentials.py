@@ -25,7 +25,9 @@ from respkv.system import platform
 AUTH_VARIABLE: Final = "RESPKVCLI_AUTH"
 SOURCE_AUTH_VARIABLE: Final = "RESPKVCLI_SOURCE_AUTH"
 
-_URL_PASSWORD: Final = re.compile(r"(?:[^:@]*://?)?[^:]*:(.+)@|.*[?&](?:ssl_)?password=(.+)", re.DOTALL)
+# A password may hold any character, so a login's is masked up to the last @, and a query's up to the end.
+_LOGIN_PASSWORD: Final = re.compile(r"(?:[^:@]*://?)?[^:]*:(.+)@", re.DOTALL)
+_QUERY_PASSWORD: Final = re.compile(r"[?&](?:ssl_)?password=")
 # Also matches misspelled flags and redis-cli's -a, but no flag that names a file.
 _PASSWORD_FLAG: Final = re.compile(r"-a|-.*(pass|secret|auth$).*(?<!-file)")
 # A flag and the character that joins it to a value. One word may hold a flag and its value, or a whole command line.
@@ -83,11 +85,10 @@ def masked(words: Sequence[str], keep: Collection[str] = ()) -> list[str]:
 
 
 def _without_url_password(value: str) -> str:
-    match = _URL_PASSWORD.match(value)
-    if match is None:
-        return value
-    start, end = match.span(match.lastindex or 0)
-    return value[:start] + _stars(value[start:end]) + value[end:]
+    login, query = _LOGIN_PASSWORD.match(value), _QUERY_PASSWORD.search(value)
+    in_login = range(*login.span(1)) if login else ()
+    in_query = range(query.end(), len(value)) if query else ()
+    return "".join(_stars(each) if at in in_login or at in in_query else each for at, each in enumerate(value))
 
 
 def _stars(text: str) -> str:

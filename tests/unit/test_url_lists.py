@@ -62,6 +62,20 @@ def test_every_password_of_a_list_is_masked(first):
     assert "secret" not in masked(["--url", f"{first},redis://:secret@b,redis://:secret@c"])[1]
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "rediss://u@a?ssl_password=secret,rediss://u@b?ssl_password=secret",
+        "rediss://u@a:1?ssl_password=secret,rediss://u@b:1?ssl_password=secret",
+        "u@a:1?ssl_password=é@secret",
+        "rediss://u:secret@a:1?ssl_password=secret",
+    ],
+)
+def test_passwords_in_the_login_and_in_the_query_are_all_masked(text):
+    shown = masked(["--url", text])[1]
+    assert ("secret" in shown, len(shown.encode())) == (False, len(text.encode()))
+
+
 @pytest.mark.parametrize("source", ["a:1/2", "a:1,b:2/2", "a:1,redis://:p@b"])
 def test_an_import_recognizes_a_source_without_a_scheme(source):
     assert is_address(source)
