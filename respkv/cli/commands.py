@@ -137,9 +137,9 @@ commands at a time under the same rules. It also reads RESP, and ends with the
 numbers of errors and replies. If the connection breaks, it names the lines that
 may have been applied. It treats these as errors: SUBSCRIBE, MONITOR, a command
 after QUIT, a transaction that WATCH aborts, and a truncated RESP command. A last
-line of text needs no line end.
+line of text needs no line end. It reads its input to the end, also after QUIT.
 
-If --url lists several nodes, the shell stays with the first that answers, and
+If --url lists several nodes, the shell stays with the first that is ready, and
 names it on standard error unless it is the first of the list. Give only one
 node for commands that concern a node, such as CONFIG SET, INFO and SHUTDOWN.
 

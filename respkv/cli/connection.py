@@ -20,7 +20,7 @@ from respkv.config import ConfigError, parsing
 
 DEFAULT_URL: Final = "redis://127.0.0.1:6379"
 URL_FROM_ENVIRONMENT: Final = Parameter(env_var=suggestions.URL_VARIABLE, show_env_var=False)
-LIST_HELP: Final = "Of a comma-separated list, the first node that answers is used."
+LIST_HELP: Final = "Of a comma-separated list, the first node that is ready is used."
 Url = Annotated[
     str,
     URL_FROM_ENVIRONMENT,

@@ -139,7 +139,7 @@ def section() -> Iterator[str]:
     yield paragraph(
         f"A tool tries the nodes in order, and skips one that is unreachable or silent for {ANSWER_S:g} s. A node that"
         " is not ready, for example because it is cut off from the majority, is used only if no other is. A wrong"
-        " password ends the search. Standard error names the selected node if it is not the first. The archiver"
+        " password skips no node. Standard error names the selected node if it is not the first. The archiver"
         " and the archive follower omit that message, and also reconnect through the other nodes. If no node answers,"
         " the archiver keeps trying, and the other tools exit with 1. `respkv health` and"
         " `respkv config` concern one node, so they refuse a list."
