@@ -117,6 +117,22 @@ def test_a_half_closed_client_learns_which_commands_were_dropped():
 
 
 @pytest.mark.parametrize("node", "ab")
+def test_no_command_of_a_dropped_ordered_pipeline_runs(node: str):
+    with Sim(shards=3, ordered_pipelines=True) as sim:
+        charge(sim.world, lambda spec, _args: COST_S * (spec.name == "lrem"))
+        lists = list(zip(sim.keys_of_shard(0, 40), sim.keys_of_shard(1, 40), strict=True))
+        # It changes shards so often that it is submitted as one transaction.
+        wires = [sim.send(node, *[f"LREM {slow} 0 x", f"RPUSH {fast} job"] * 4) for slow, fast in lists]
+        for wire in wires:
+            wire.socket.shutdown(socket.SHUT_WR)
+        results = {
+            (tuple(wire.outcomes()), sim.call(node, f"LLEN {fast}"))
+            for wire, (_, fast) in zip(wires, lists, strict=True)
+        }
+        assert results == {((0, 1, 0, 2, 0, 3, 0, 4), 4), (("TRYAGAIN",) * 8, 0)}
+
+
+@pytest.mark.parametrize("node", "ab")
 def test_a_lone_client_that_sends_and_closes_keeps_its_writes(node: str):
     with cluster(node) as sim:
         sim.send(node, *slow_pushes("done", 60)).socket.close()

@@ -181,9 +181,12 @@ class CrossShardRoute:
             return (yield from reply_to(-1, result))
 
         def reply_to(index: int, result: Any) -> Steps[Reply]:
-            if type(result) is not list:  # a refusal, such as OOM, may not apply to each command by itself
-                return only_reply((yield from self.transact(call, [commands[index]])))
-            return cast("Reply", result[index])
+            if type(result) is list:
+                return cast("Reply", result[index])
+            if call.connection.drops_commands:  # no command may run after a dropped one
+                return errors.dropped()
+            # A refusal, such as OOM, may not apply to each command by itself.
+            return only_reply((yield from self.transact(call, [commands[index]])))
 
         call.start(steps())
 
