@@ -104,6 +104,7 @@ class SimNode:
         self.own_directory: Image | None = None  # the node's real directory while it runs with a wrong one
         self.backup: tuple[str, int, Image] | None = None  # the directory's id, its last node start and its files
         self.was_wiped = False  # the node has lost its disk at some time
+        self.pending_at_death: list[list[bytes]] = []  # the pops and pushes in `Undelivered` when a fault killed it
         self.expects_refusal = False
         self.refusal = ""
         self._is_joining = False
@@ -292,6 +293,9 @@ class SimNode:
     def kill(self, *, power: bool = False, keeps_some: bool = True) -> None:
         """Ends the process immediately. With `power`, the disk also loses unsynced data; see `lose_power`."""
         power = power and self.world.parameters.power_fails
+        if hasattr(self, "core") and not self.world.faults_ended:
+            for handle in self.core.handles:
+                self.pending_at_death += handle.blocked.undelivered._commands.values()
         self.up = False
         self.process_number += 1
         self.deferred = []

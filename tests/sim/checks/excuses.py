@@ -13,6 +13,8 @@ The excuses, and the causes that they require:
   unanswered pop on its group of keys.
 - Element not pushed back: the worker's node died within a second of the disconnect, or before the cluster had recovered
   from any fault or leader change.
+- Element pending when its node died: a fault killed the worker's node while it awaited the outcome of the abandoned
+  pop, or of the push that returns that element.
 - Element sent after the disconnect: the node was paused or busy, and wrote that element to the socket.
 - Element logged as lost: any fault or leader change, and an `undelivered_element` event for that element or its pop.
 - Message out of order: the subscriber's node was silent, or the request timed out during any fault. Two plain PUBLISH

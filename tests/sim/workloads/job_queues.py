@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from respkv.shard.protocol.runs import command_of
 from tests.sim.checks import list_check
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S, Cause
@@ -34,7 +35,7 @@ from tests.sim.workloads.client_tasks import (
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-PUSH_BACK_S = 1.0  # without a fault, an element has returned to its list by then
+PUSH_BACK_S = 1.0  # without a fault or a long queue, an element has returned to its list by then
 _BLOCKING_POPS = (b"BRPOP", b"BLMPOP")
 
 
@@ -82,11 +83,18 @@ class JobQueue:
         excuses = self._world.excuses
         if self.closed_during_pause and b"\n%b\r" % element in self._socket.received + self._socket.discarded:
             return excuses.grant("element sent after the disconnect (pause)")
+        if excuses.grant("element pending when its node died", self._was_pending_at_death(element)):
+            return True
         due_at = excuses.recovered_at(self.closed_at + PUSH_BACK_S)
         if self._is_logged(element):
             return excuses.grant_during("element logged as lost", ANY_CAUSE, self._opened_at - FAULT_MARGIN_S, due_at)
         node = self._socket.node.name
         return excuses.grant_during("element not pushed back", Cause.NODE_DOWN, self._opened_at, due_at, node)
+
+    def _was_pending_at_death(self, element: bytes) -> bool:
+        """Behind costly commands, the pop or the push that undoes it can wait longer than `PUSH_BACK_S`."""
+        commands = (command_of(each)[1] for each in self._socket.node.pending_at_death)
+        return any(self.waiting in args and (args[0] in _BLOCKING_POPS or element in args) for args in commands)
 
     def _is_logged(self, element: bytes) -> bool:
         """An event names no element if the pop's outcome is unknown, and truncates a long one."""

@@ -159,6 +159,17 @@ def test_an_abandoned_pop_may_lose_only_an_element_that_a_fault_has_hit(world, f
     assert any(queue.violations([])) != is_excused
 
 
+@pytest.mark.parametrize(
+    ("pending", "is_excused"),
+    [("BRPOP {} 0", True), ("RPUSH {} job1", True), ("RPUSH {} job2", False), ("BRPOP other 0", False)],
+)
+def test_a_node_that_dies_late_may_lose_only_an_element_that_was_pending(world, pending, is_excused):
+    queue = JobQueue(world, "jobs", 0, SimpleNamespace(node=world.nodes["a"]))
+    queue.operations = [op("LPUSH q job1", 10, 10, 1), op("BRPOP q", 10)]
+    world.nodes["a"].pending_at_death = [pending.format(queue.waiting.decode()).encode().split()]
+    assert any(queue.violations([])) != is_excused
+
+
 def test_a_corruption_error_needs_a_leader_without_an_intact_copy_at_that_time(world):
     client, world.lacked_intact_copy_at = Client(world, 0), 5
     client._complete(op("GET k", 4), Exception(CORRUPT_VALUE))
