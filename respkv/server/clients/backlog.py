@@ -5,7 +5,7 @@ Shards use the figure to limit large replies (`respkv.reply_limit`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from respkv.peers.peers import Peers
 from respkv.reply_limit import size_of
@@ -51,8 +51,3 @@ class NodeBacklog(Backlog):
 
     def drop_later_commands(self, client: Connection) -> None:
         client.drop_later_commands()
-
-    def note_failure(self, senders: Iterable[object], shard: int) -> None:
-        for sender in senders:
-            if isinstance(sender, Connection):
-                sender.failed_shards |= {shard}

@@ -34,7 +34,6 @@ log = structlog.get_logger()
 
 WRITE_BUFFER_BYTES: Final = 1 << 20
 SMALL_READ_BYTES: Final = 16 << 10  # a larger read is executed immediately, and the parser then frees its buffer
-_NO_SHARDS: Final = frozenset[int]()
 
 
 class Executor(Protocol):
@@ -127,8 +126,6 @@ class Connection(asyncio.Protocol):
         direct_fd: the descriptor to write replies to, or -1 if they must go through the transport (TLS).
         half_closed: the client has closed its side but is still owed replies, or it has departed.
         drops_commands: it was aborted, or its client has left an overloaded node. Waiting commands get an error.
-        failed_shards: those that may still apply a write that has timed out. Any failure counts, because a write that
-            is not applied does not settle an earlier one.
         has_defaults: the client has an unrestricted user, database 0 and no CLIENT TRACKING.
         is_parked: a read waits for the disk, and must run before any further event of this connection.
         is_quiet: the registry must be told before the buffers change (`respkv.server.clients.activity`).
@@ -162,7 +159,6 @@ class Connection(asyncio.Protocol):
         self.reply_queue = ReplyQueue()
         self.deferred_messages: list[tuple[object, Callable[[], None]]] = []
         self.publishing = 0
-        self.failed_shards = _NO_SHARDS
         self.flow = FlowControl()
         self.transport: asyncio.Transport | None = None
         self.direct_fd = -1

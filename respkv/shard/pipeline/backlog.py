@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any, Final
 
 from respkv.reply_limit import ALLOWANCE_BYTES, backlog_full, overflows
@@ -49,9 +48,6 @@ class Backlog:
 
     def drop_later_commands(self, client: Any) -> None:
         """Makes a departed client's connection drop all commands that it has not submitted yet."""
-
-    def note_failure(self, senders: Iterable[Any], shard: int) -> None:
-        """Notes that a batch of `senders` has failed on `shard`."""
 
 
 class ReplyBudget:

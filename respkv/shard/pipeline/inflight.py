@@ -248,7 +248,7 @@ class InFlightBatches:
 
     `screen` may hold commands of a new batch, and returns whether any are left (`respkv.shard.pipeline.turns`).
     `is_observed` returns whether writes cause invalidations or keyspace events, and `new_deadline` the deadline of a
-    command that arrives now. `on_failure` is called with a batch before its callers get an error.
+    command that arrives now.
 
     Attributes:
         queue: the batches that wait to be proposed or forwarded, oldest first.
@@ -268,7 +268,6 @@ class InFlightBatches:
         screen: Callable[[ClientBatch], bool] = lambda _batch: True,
         is_observed: Callable[[], bool] = lambda: False,
         new_deadline: Callable[[], float] = lambda: 0.0,
-        on_failure: Callable[[ClientBatch], None] = lambda _batch: None,
     ) -> None:
         self.queue: list[ClientBatch] = []
         self.held: dict[ClientBatch, Held] = {}
@@ -276,7 +275,6 @@ class InFlightBatches:
         self._screen = screen
         self._new_deadline = new_deadline
         self._is_observed = is_observed
-        self._on_failure = on_failure
         self.proposals: dict[int, Proposal] = {}
         self.forwards: dict[int, ForwardedBatch] = {}
         self.pending_bytes = 0
@@ -670,7 +668,6 @@ class InFlightBatches:
     def _keep(self, batch: ClientBatch, error: RespError) -> None:
         self.pending_bytes -= batch.size
         batch.size, batch.deadline = 0, batch.deadline + OVERDUE_S_MAX
-        self._on_failure(batch)
         batch.time_out(error)
 
     # -- outcomes
@@ -724,5 +721,4 @@ class InFlightBatches:
 
     def fail(self, batch: ClientBatch, error: RespError) -> None:
         self.pending_bytes -= batch.size
-        self._on_failure(batch)
         batch.fail(error)

@@ -8,7 +8,7 @@ import pytest
 
 from respkv.admin.overview import find_warnings
 from respkv.raft.messages import ACK
-from respkv.shard.protocol.messages import FORWARD, READ
+from respkv.shard.protocol.messages import READ
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
@@ -79,24 +79,6 @@ def test_a_later_command_does_not_overtake_a_read():
         assert (writer(f"SET {local} first"), writer(f"SET {remote} second")) == (b"OK", b"OK")
         reads.release()
         assert client.replies(2) == [b"second", b"first"]
-
-
-@pytest.mark.parametrize("first", [["RPUSH {} 0"], ["MULTI", "RPUSH {} 0", "EXEC"]], ids=["write", "transaction"])
-def test_a_pipeline_does_not_overtake_a_write_that_has_timed_out(first):
-    with Sim(shards=3, ordered_pipelines=True, cluster_timeout_ms=500) as sim:
-        (job,), (queue,) = sim.keys_of_shard(1), sim.keys_of_shard(2)
-        forwards = sim.hold(FORWARD, where=lambda message: message[1] == 2)
-        client = sim.send(sim.leader(0), *(line.format(queue) for line in first))
-        assert client.outcomes()[-1] == "TIMEOUT"
-        pushes = [each for n in range(1, 21) for each in (f"INCR {job}", f"RPUSH {queue} {n}")]
-        before = log_entries(sim)
-        client.send(*pushes)
-        sim.run(0.1)
-        forwards.release()
-        client.replies(len(pushes))
-        sim.run(0.1)
-        assert client(f"LRANGE {queue} 0 -1") == [b"%d" % n for n in range(21)]
-        assert log_entries(sim) - before < 20  # the rest is one transaction again
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

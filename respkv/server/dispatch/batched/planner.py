@@ -102,12 +102,7 @@ class Planner:
             return self._read(batch, resolved, len(resolved) if is_idle else 1, until)
         if is_idle and self._order.ordered_pipelines and self._submit_atomically(batch, resolved):
             return True
-        if is_read:
-            return self._submit_reads(batch, resolved, handle)
-        is_submitted = self._submit_writes(batch, resolved, handle)
-        if connection.failed_shards and is_submitted and spec.is_write:  # it follows the failed write, or fails too
-            connection.failed_shards -= {handle.shard}
-        return is_submitted
+        return self._submit_reads(batch, resolved, handle) if is_read else self._submit_writes(batch, resolved, handle)
 
     def _read(self, batch: PipelineBatch, resolved: Resolved, count: int, until: float) -> bool:
         """Answers the next reads from this node's replicas, at most `count`."""
@@ -352,8 +347,6 @@ class Planner:
         for command, args in islice(zip(resolved, batch.commands, strict=True), first, None):
             if command is None or command.is_script or (handle := route.target(connection, command, args)) is None:
                 break
-            if connection.failed_shards and command.spec.is_write and handle.shard in connection.failed_shards:
-                break  # a transaction would overtake a write that has timed out, but still waits in the shard's queue
             size += sum(map(len, args))
             if size >= handle.tunables.large_value_bytes:
                 break
