@@ -33,6 +33,7 @@ class OrderWorkload:
         self._pipelines: list[Pipeline] = []
         self._slow = SlowRequests()
         self._slow.watch_drops(world)
+        self._slow.watch_merges(world)
         cached = CachedKeys()
         kinds = {
             "writer": (Writer, self._sessions),
@@ -81,7 +82,7 @@ class OrderWorkload:
             values = self._read([command for history in histories for command in history.reads])
             for history in histories:
                 checks[Check.DROPPED_COMMANDS] += sum(each.outcome == "dropped" for each in history.requests)
-                yield from history.violations(next(values), next(values))
+                yield from history.violations(next(values), next(values), self._world.excuses)
 
     def _read(self, commands: list[Command]) -> Iterator[Any]:
         node = self._world.nodes[self._world.leader_of(0).node]
