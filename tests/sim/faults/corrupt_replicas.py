@@ -264,7 +264,7 @@ class Corruption:
         end = world.now + REPAIR_S
         while True:
             for node in world.up():
-                world.at(world.now, node, partial(verify_data, node))
+                world.at(world.now, node, partial(_verify_unless_repairing, node))
                 if has_corrupt_journal(node):
                     world.at(world.now, node, node.server.verifier.start)
             world.run(2.0)
@@ -289,6 +289,13 @@ class Corruption:
 
     def _corrupt_offsets(self, node: SimNode, shard: int, path: Path) -> list[int]:
         return [flip.at for flip in self._flips_of(node, shard) if flip.name == path.name and path in flip.files()]
+
+
+def _verify_unless_repairing(node: SimNode) -> None:
+    """Skips the replicas that know of corrupt files: verification preempts their repair, and could starve it."""
+    for replica in node.replicas.values():
+        if not replica.engine.corrupt_files:
+            replica.maintenance.verify_requested = True
 
 
 def verify_data(node: SimNode) -> None:
