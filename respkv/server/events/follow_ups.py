@@ -8,8 +8,6 @@ and so before its response, for which the reply to a script waits. Only the scri
 unpipelined scripts of several clients. A hold also ends when its link breaks, or after the cluster timeout. A former
 leader may still be at work, or may hang, so its holds end `follow_up_timeout_s` after they began. A node of release
 0.5.0 holds nothing.
-
-The hold for a `ConditionalFollowUp` begins only when the entry is applied, which still precedes the response.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from respkv.net.schema import Count, MessageV2
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import BatchOrigin, ClientBatch
+from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller, finish
 
 HOLD_REPLY: Final = 57
@@ -64,39 +62,6 @@ class FollowUp:
         self.start(self.on_done)
 
 
-class ConditionalFollowUp(FollowUp):
-    """A follow-up that holds the reply only if `is_needed()` when the entry is applied. Otherwise, `done` is None."""
-
-    def __init__(self, position: int, start: Callable[[Done | None], None], is_needed: Callable[[], bool]) -> None:
-        super().__init__(position, start)
-        self.hold: _Hold | None = None
-        self._start = start
-        self._is_needed = is_needed
-
-    def __call__(self) -> None:
-        self._start(self.hold.add() if self.hold is not None and self._is_needed() else None)
-
-
-class _Hold:
-    """Holds one reply while it has unfinished follow-ups. `begin` holds it, and returns the function to release it."""
-
-    def __init__(self, begin: Callable[[], Callable[[], object]]) -> None:
-        self._begin = begin
-        self._unfinished = 0
-
-    def add(self) -> Done:
-        """Adds a follow-up, and returns its `done`."""
-        if not self._unfinished:
-            self._release = self._begin()
-        self._unfinished += 1
-        return self._count_down
-
-    def _count_down(self) -> None:
-        self._unfinished -= 1
-        if not self._unfinished:
-            self._release()
-
-
 class _Command(NamedTuple):
     """Identifies a command by its shard and that shard's leader. `request` is -1 unless it was forwarded."""
 
@@ -127,23 +92,18 @@ class HeldReplies(Service):
             return
         commands = [(batch, index) for batch in batches for index in range(len(batch.sinks))]
         for position, follow_ups in by_position.items():
-            batch, index = commands[position]
-            hold = _Hold(partial(self._hold_command, shard, batch.origin, index, batch.sinks[index][0]))
+            count_down = _after_calls(len(follow_ups), self._hold_command(shard, *commands[position]))
             for follow_up in follow_ups:
-                if isinstance(follow_up, ConditionalFollowUp):
-                    follow_up.hold = hold
-                else:
-                    follow_up.on_done = hold.add()
+                follow_up.on_done = count_down
 
-    def _hold_command(self, shard: int, origin: BatchOrigin | None, index: int, caller: Caller) -> Callable[[], object]:
+    def _hold_command(self, shard: int, batch: ClientBatch, index: int) -> Callable[[], object]:
         """Holds one reply on its client's node, and returns the function that releases it."""
-        if origin is not None:
+        if (origin := batch.origin) is not None:
             self._messenger.send(origin.node, HoldReply(shard, origin.request, index))
             return partial(self._messenger.send, origin.node, ReleaseReply(shard, origin.request, index))
         self._local_count += 1
         command = _Command(shard, self._messenger.node, -1, self._local_count)
-        if caller.pending:  # otherwise the command has timed out, and a release would complete its caller twice
-            self._hold(command, caller)
+        self._hold(command, batch.sinks[index][0])
         return partial(self._release, command)
 
     def _hold(self, command: _Command, caller: Caller) -> None:
@@ -175,3 +135,15 @@ class HeldReplies(Service):
             held_s = handle.clock.now() - held_at
             if held_s >= handle.timeout_s or (not still_leads and held_s >= handle.tunables.follow_up_timeout_s):
                 self._release(command)
+
+
+def _after_calls(count: int, then: Callable[[], object]) -> Done:
+    """Returns a function whose `count`-th call calls `then`."""
+
+    def count_down() -> None:
+        nonlocal count
+        count -= 1
+        if not count:
+            then()
+
+    return count_down

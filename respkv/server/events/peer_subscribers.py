@@ -13,10 +13,9 @@ Counts = tuple[dict[bytes, int], ...]
 
 
 class PeerSubscribers:
-    """Answers the queries of `Channels` for the clients of all connected peers. `updates` counts the updates."""
+    """Answers the queries of `Channels` for the clients of all connected peers."""
 
     def __init__(self) -> None:
-        self.updates = 0
         self._by_peer: dict[str, Counts] = {}
         self._matchers: dict[bytes, Matcher] = {}
         self._uncompiled: set[bytes] = set()  # compiling is slow, and only a script that publishes needs it
@@ -27,7 +26,6 @@ class PeerSubscribers:
         return list(self._by_peer)
 
     def update(self, peer: str, changes: Counts) -> None:
-        self.updates += 1
         counts = self._by_peer.setdefault(peer, ({}, {}, {}))
         for known, changed in zip(counts, changes, strict=True):
             for name, count in changed.items():
@@ -57,15 +55,6 @@ class PeerSubscribers:
 
     def listeners(self, kind: int, name: bytes) -> int:
         return sum(counts[kind].get(name, 0) for counts in self._by_peer.values())
-
-    def may_have_gained(self, channel: bytes, updates: int, *, sharded: bool) -> bool:
-        """Returns whether a channel that had no subscribers after `updates` updates may have some now.
-
-        It compiles no pattern, because its caller cannot be suspended.
-        """
-        if updates == self.updates:
-            return False
-        return bool(self._uncompiled or self.audience(channel, lambda: None, sharded=sharded))
 
     def audience(self, channel: bytes, check: Callable[[], None], *, sharded: bool) -> int:
         """`check` may suspend the calling script, during which the counts can change."""

@@ -8,11 +8,10 @@ transaction take the same path (`respkv.server.dispatch.exec_plan`).
 from __future__ import annotations
 
 import itertools
-from functools import partial
 
 from respkv.keyspace.db import Db
 from respkv.server.events.channels import Channels
-from respkv.server.events.follow_ups import ConditionalFollowUp, FollowUp
+from respkv.server.events.follow_ups import FollowUp
 from respkv.server.events.pubsub import Messaging
 from respkv.server.events.sequences import Publication, PushSequences
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
@@ -39,20 +38,12 @@ class ScriptMessages:
         """
         name, channel, payload = args
         sharded, rank = name == b"SPUBLISH", next(self._ranks)
-        subscribers = self._messaging.peer_subscribers
-        updates = subscribers.updates
-        remote = subscribers.audience(channel, db.suspender.check, sharded=sharded)
+        remote = self._messaging.peer_subscribers.audience(channel, db.suspender.check, sharded=sharded)
         audience = remote + self._channels.audience(channel, sharded=sharded)
         if db.observer is not None:
             self._sequences.split(db, rank)
             if shard == COORDINATOR_SHARD and self._sequences.is_enabled:
                 self._coordinator.submit_to_participants(step_args(SplitEffects(rank)))
         publication = Publication(self._messaging, rank, sharded, channel, payload, audience)
-        if remote:
-            db.when_applied(FollowUp(position, publication))
-        elif self._messaging.has_no_peers:
-            db.when_applied(publication)
-        else:  # a client that subscribes before the commit gets the message too, so the next one must not overtake it
-            has_gained = partial(subscribers.may_have_gained, channel, updates, sharded=sharded)
-            db.when_applied(ConditionalFollowUp(position, publication, has_gained))
+        db.when_applied(FollowUp(position, publication) if remote else publication)
         return audience

@@ -6,14 +6,11 @@ from unittest.mock import patch
 
 import pytest
 
-from respkv.raft.messages import APPEND
-from respkv.server.events.follow_ups import HOLD_REPLY
 from respkv.server.events.peer_messages import CHANGED, EVENTS, PUBLISH
 from respkv.shard.state import executor
 from tests.scenarios.server.pushes import (
     PUBLISH_BETWEEN,
     SET_AND_PUBLISH,
-    atomically,
     event,
     invalidation,
     is_silent,
@@ -84,38 +81,6 @@ def test_a_message_does_not_overtake_that_of_an_earlier_script(through, shards, 
         sim.send(through, *commands)
         release_later(sim, link)
         assert subscriber.replies(2) == [message("script"), message("next")]
-
-
-@pytest.mark.parametrize("command", ["SUBSCRIBE news", "PSUBSCRIBE n*"])
-@pytest.mark.parametrize(("kind", "through", "shard"), [("EVAL", "b", 0), ("MULTI", "b", 0), ("EVAL", "a", 1)])
-def test_messages_keep_their_order_for_a_client_that_subscribes_before_the_commit(kind, through, shard, command):
-    with Sim(shards=2, notify_keyspace_events="E$") as sim:
-        (key,), (other,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
-        first = atomically(kind, ["PUBLISH news 1", "PUBLISH news 2", f"SET {key} 1"])
-        # The next message must take another link than the first two, which leave from a.
-        following = ["EVAL", PUBLISH_ARGUMENT, 1, other, 3] if shard else "PUBLISH news 3"
-        if kind == "EVAL":
-            sim.connect(through).pipeline(*first, following)  # a script's first reply is always held
-        subscriber, commit = sim.connect("c"), sim.hold(APPEND, sources="a", where=lambda each: each[-1])
-        sim.send(through, *first, following)
-        sim.run_until(lambda: commit.messages)
-        subscriber(command)
-        link = sim.hold(PUBLISH, sources="a", targets="c")
-        commit.release()
-        release_later(sim, link)
-        assert [each[-1] for each in subscriber.replies(3)] == [b"1", b"2", b"3"]
-
-
-def test_a_subscription_to_another_channel_before_the_commit_holds_no_reply():
-    with Sim() as sim:
-        subscriber, holds = sim.connect("c"), sim.record(HOLD_REPLY)
-        commit = sim.hold(APPEND, sources="a", where=lambda each: each[-1])
-        client = sim.send("b", ["EVAL", SET_AND_PUBLISH, 1, "key"])
-        sim.run_until(lambda: commit.messages)
-        subscriber("SUBSCRIBE other")
-        commit.release()
-        assert client.reply() == 0
-        assert not holds
 
 
 def publishing(text: str, *keys: str) -> list:

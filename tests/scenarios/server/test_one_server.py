@@ -109,8 +109,7 @@ def test_counts_follow_clients_links_and_restarts(sim):
     sim.kill("c")
     sim.rejoin("c")
     assert audience(sim) == 0
-    state = vars(sim["a"].server.events.messaging.peer_subscribers)
-    assert not any(value for name, value in state.items() if name != "updates")
+    assert not any(vars(sim["a"].server.events.messaging.peer_subscribers).values())
 
 
 def test_a_congested_link_drops_no_count(sim, monkeypatch):
