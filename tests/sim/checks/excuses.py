@@ -19,6 +19,7 @@ The excuses, and the causes that they require:
 - Element logged as lost: any fault or leader change, and an `undelivered_element` event for that element or its pop.
 - Late write beside a merged pipeline: the write got TIMEOUT, and it or the one that has overtaken it was part of a
   pipeline that ran as one cross-shard transaction.
+- Message before SUBSCRIBE: a transaction or script that was sent before SUBSCRIBE was acknowledged has a late message.
 - Message out of order: the subscriber's node was silent, or the request timed out during any fault. Two plain PUBLISH
   commands are never excused.
 - Notification or invalidation out of order with a message: an interruption of the publisher's node, the subscriber's or

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from math import inf
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tests.sim.checks.excuses import ANY_FAULT, FAULT_MARGIN_S, IN_FLIGHT_S, SILENCE
 from tests.sim.checks.invariants import Broken
@@ -56,6 +57,15 @@ class Read:
     message: int = -1
 
 
+class Delivery(NamedTuple):
+    """The messages of one writer's connection that a subscriber's connection on `node` has received."""
+
+    subscriber: str
+    node: str
+    numbers: list[int]
+    subscribed_at: float = 0.0
+
+
 class Session:
     """The requests of one writer's connection, and the reads of its keys.
 
@@ -69,7 +79,7 @@ class Session:
         self.requests: list[Request] = []
         self.in_flight: list[Request] = []
         self.reads: list[Read] = []
-        self.deliveries: list[tuple[str, str, list[int]]] = []  # each subscriber's connection, node and messages
+        self.deliveries: list[Delivery] = []
         self.logs = [key_in(world, slot, f"log{number}") for slot in range(SLOTS_USED)]
         self.registers = [key_in(world, slot, f"register{number}") for slot in range(SLOTS_USED)]
         self.keys = self.logs + self.registers
@@ -81,33 +91,38 @@ class Session:
             for key, value in read.values.items():
                 for problem in self._check_value(read, key, numbers_in(value)):
                     yield f"{read.reader} has read {key.decode()} = {numbers_in(value)}, {problem}, of {self.writer}"
-        for subscriber, node, numbers in self.deliveries:
-            for problem in (*self._check_effects(numbers), *self._check_order(numbers, node)):
-                yield f"{subscriber} has received the messages {numbers}, {problem}, of {self.writer}"
+        for each in self.deliveries:
+            for problem in (*self._check_effects(each.numbers), *self._check_order(each.numbers, each)):
+                yield f"{each.subscriber} has received the messages {each.numbers}, {problem}, of {self.writer}"
 
     def _check_effects(self, numbers: list[int]) -> Iterator[str]:
         for number in numbers:
             if numbers.count(number) > 1 or self.requests[number].outcome == "not applied":
                 yield f"with a surplus effect of {self.requests[number]}"
 
-    def _check_order(self, numbers: list[int], node: str = "") -> Iterator[str]:
-        """Checks the numbers in a value, or those of the messages that arrived on `node`.
+    def _check_order(self, numbers: list[int], delivery: Delivery | None = None) -> Iterator[str]:
+        """Checks the numbers in a value, or those of the messages of `delivery`.
 
         A request whose outcome is unknown may take effect at any later time.
         """
         for at, number in enumerate(numbers):
             request, ahead = self.requests[number], [self.requests[each] for each in numbers[:at] if each > number]
-            if ahead and request.outcome == "applied" and not (node and self._may_be_late(request, ahead, node)):
+            if ahead and request.outcome == "applied" and not self._may_be_late(request, ahead, delivery):
                 yield f"in which {ahead[0]} has overtaken {request}"
 
-    def _may_be_late(self, request: Request, ahead: list[Request], node: str) -> bool:
-        """Returns whether a fault has ended the wait for the delivery of a request's message to `node`."""
+    def _may_be_late(self, request: Request, ahead: list[Request], delivery: Delivery | None) -> bool:
+        """Returns whether the writer may not have waited for the delivery of a request's message."""
+        if delivery is None:
+            return False
         if not request.keys and not all(each.keys for each in ahead):
             return False  # plain PUBLISH commands share one link, however slow it is
+        is_early = bool(request.keys) and request.sent_at < delivery.subscribed_at
+        if self._excuses.grant("message before SUBSCRIBE", is_early):
+            return True
         grant = partial(self._excuses.grant_during, "message out of order")
         if request.is_overdue:
             return grant(ANY_FAULT, request.sent_at - FAULT_MARGIN_S, request.replied_at)
-        return grant(SILENCE, request.sent_at - IN_FLIGHT_S, request.replied_at, node)
+        return grant(SILENCE, request.sent_at - IN_FLIGHT_S, request.replied_at, delivery.node)
 
     def _check_value(self, read: Read, key: bytes, numbers: list[int]) -> Iterator[str]:
         yield from self._check_effects(numbers)
@@ -238,7 +253,9 @@ class Subscriber(_Reader):
     def use_connection(self) -> Steps[None]:
         self._received: dict[Session, list[int]] = {}
         self._unread: dict[Session, int] = {}
+        self._subscribed_at = inf
         yield from self.call(words("HELLO 3"), words("SUBSCRIBE", CHANNEL))
+        self._subscribed_at = self.world.now
         while not self.should_stop and self.rng.random() > 0.02:
             if not self._unread:
                 yield from self.await_push(1.0)
@@ -252,7 +269,8 @@ class Subscriber(_Reader):
         index, number = numbers_in(message[2])
         session = self._sessions[index]
         if session not in self._received:
-            session.deliveries.append((str(self), self.socket.node.name, self._received.setdefault(session, [])))
+            numbers, since = self._received.setdefault(session, []), min(self._subscribed_at, self.world.now)
+            session.deliveries.append(Delivery(str(self), self.socket.node.name, numbers, since))
         self._received[session].append(number)
         self._unread[session] = number
 

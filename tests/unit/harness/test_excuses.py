@@ -23,7 +23,7 @@ from tests.sim.workloads.client_tasks import Disconnected
 from tests.sim.workloads.clients import CORRUPT_VALUE, Client
 from tests.sim.workloads.effect_order import Action, Inbox, Pipeline, Subscription
 from tests.sim.workloads.job_queues import JobQueue
-from tests.sim.workloads.message_order import Request, Session
+from tests.sim.workloads.message_order import Delivery, Request, Session
 from tests.sim.world import World
 from tests.support.histories import op
 
@@ -106,7 +106,17 @@ def test_only_an_overlapping_fault_excuses_a_late_message(world, is_overdue, fau
     world.excuses.note(*fault)
     session = Session(world, 0, "writer")
     session.requests = [Request(number, -1, [], [b"k"], "applied", is_overdue, 10, 11) for number in range(2)]
-    session.deliveries.append(("subscriber", "a", [1, 0]))
+    session.deliveries.append(Delivery("subscriber", "a", [1, 0]))
+    assert any(session.violations()) != is_excused
+
+
+@pytest.mark.parametrize(
+    ("keys", "subscribed_at", "is_excused"), [([b"k"], 10.5, True), ([b"k"], 9, False), ([], 11, False)]
+)
+def test_a_transaction_from_before_the_subscription_may_have_a_late_message(world, keys, subscribed_at, is_excused):
+    session = Session(world, 0, "writer")
+    session.requests = [Request(number, -1, [], keys, "applied", False, 10, 11) for number in range(2)]
+    session.deliveries.append(Delivery("subscriber", "a", [1, 0], subscribed_at))
     assert any(session.violations()) != is_excused
 
 
