@@ -42,10 +42,13 @@ def test_a_node_that_missed_more_than_the_journal_keeps_catches_up_by_snapshot(c
     with cluster.nodes[0].client() as client:
         for number in range(240):
             assert client.set(f"much:{number}", value + b"%d" % number)
-        wait_until(
-            lambda: all(int(shard["log_bytes"]) < 2 << 20 for shard in cluster.nodes[0].shards().values()),
-            "the journal is trimmed",
-        )
+
+    def are_entries_gone() -> bool:
+        """A log spool that exceeds its limit is dropped only at the next trim, and could serve `missing` until then."""
+        shards = [shard for node in cluster.running for shard in node.shards().values()]
+        return all(int(shard["log_bytes"]) < 2 << 20 and shard["log_spool_bytes"] == "0" for shard in shards)
+
+    wait_until(are_entries_gone, "the journals are trimmed, and the log spools dropped")
     missing.start()
     with writing(cluster.nodes, 1) as writers:  # the snapshot hides the outcome of the writes that `missing` forwards
         cluster.wait_ready()
