@@ -7,6 +7,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
 import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -91,6 +92,7 @@ def test_data_files_displace_idle_clients_and_then_writes_are_rejected_without_a
             replies.append(wire([b"SET", b"key:%d" % number, b"v" * 30_000]))
             if replies[-1] != b"OK":
                 break
+            time.sleep(0.02)  # so that these tiny files do not outnumber `SPARES` before the node counts them again
         assert str(replies[-1]).startswith("MISCONF writes are refused: more data files need a higher 'ulimit -n'")
         assert wire("GET key:0") == b"v" * 30_000
         wait_until(lambda: wire("CONFIG GET maxclients") == [b"maxclients", b"%d" % CLIENTS_MIN])
