@@ -267,7 +267,8 @@ class NodeProcess:
         return parse_shards(parse_info(self.call("INFO", "raft").decode()))
 
     def answers(self) -> bool:
-        return self.call("PING") == b"PONG"
+        """Whether the node serves on all its ports but the shared one. It opens them one by one while it starts."""
+        return self.call("PING") == b"PONG" and b"not_ready_reason:starting" not in self.call("INFO", "respkv")
 
     def is_connected_to(self, name: str) -> bool:
         """Whether this node considers member `name` alive. It refuses to assign replicas to any other."""
