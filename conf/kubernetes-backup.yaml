@@ -33,7 +33,7 @@ spec:
       containers:
         # No probes: the archiver retries by itself, and the nodes report the age of the backup.
         - name: archiver
-          image: respkv:0.9.0
+          image: respkv:0.10.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,6 +1,6 @@
 """The version of respkv, and the version of Redis that it presents to clients."""
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 REDIS_VERSION = "7.4.0"
 """The Redis version whose commands and options clients can rely on, and the default of `redis-version`."""
 _BYTE = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"

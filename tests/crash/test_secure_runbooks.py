@@ -26,7 +26,7 @@ from tests.support.machines import SCENARIO_S, require, run_isolated
 from tests.support.runbooks import executed_sections, sections
 from tests.support.secure_site import SecureSite
 
-RELEASE = "1678ce0"
+RELEASE = "cf3d316"
 # The tools of these releases cannot present a client certificate. `test_upgrade_runbooks` follows them without TLS.
 WITH_OLD_TOOLS = {"Roll back to the development build", "From the 0.1.0 release"}
 # This runbook needs the tutorial's CA. `replace_and_regain_access` follows it on that cluster, with TLS and users.
@@ -53,7 +53,7 @@ def configure(site: SecureSite, name: str, pair: str) -> None:
 def found_and_upgrade(site: SecureSite) -> None:
     site.configure_founders()
     for name in FOUNDERS.split():
-        site.run(name, "pip install /usr/src/respkv-0.8.0; systemctl start respkv")
+        site.run(name, "pip install /usr/src/respkv-0.9.0; systemctl start respkv")
     site.members = FOUNDERS.split()
     site["n1"].write_keys()
     site.follow("Upgrade the nodes")
@@ -201,5 +201,5 @@ def test_every_runbook_is_in_the_secure_scenario() -> None:
 def test_a_cluster_with_tls_and_users_goes_through_every_runbook(tmp_path: Path) -> None:
     require("bash", "openssl")
     pytest.importorskip("rocksdict")
-    Version(RELEASE).program(tmp_path / "src/respkv-0.8.0")
+    Version(RELEASE).program(tmp_path / "src/respkv-0.9.0")
     run_isolated(every_runbook, tmp_path, TIMEOUT_S)
