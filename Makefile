@@ -32,6 +32,7 @@
 #   make fuzz       fuzz with malformed input: make fuzz SECONDS=600;
 #                   ENGINE=atheris is coverage-guided and needs: pip install '.[fuzz]'
 #   make bench      compare application workloads with Redis, etcd and the floor (see docs/internals/benchmarks.md)
+#   make wheels     build the wheels of respkv and PySyncObj in ./dist, for installing on servers
 #   make clean      remove build output and caches (keeps ./data)
 
 PYTHON ?= $(shell .ci/python)
@@ -187,6 +188,13 @@ test-redis-8: .venv/.stamp-dev
 
 test-image-python: .venv-image/.stamp
 	.venv-image/bin/$(PYTEST) $(PARALLEL) -m 'not slow and not campaign' $(CORE)
+
+.PHONY: wheels
+wheels:
+	$(PYTHON) -m venv build/venv
+	rm -f dist/*.whl
+	.ci/pysyncobj build/venv/bin/python dist
+	build/venv/bin/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
 
 lint: .venv/.stamp-dev
 	$(BIN)/ruff check $(SOURCES)

@@ -31,10 +31,11 @@ jobs:
         run: |
           .ci/release check "$GITHUB_REF_NAME"
           echo "VERSION=${GITHUB_REF_NAME#v}" >>"$GITHUB_ENV"
-      - name: Build the sdist, and the wheel from it
+      - name: Build the sdist, the wheel from it, and PySyncObj's wheel
         run: |
           python -m pip install 'build>=1.2,<2'
           python -m build
+          .ci/pysyncobj python dist
       - name: Build the chart
         run: |
           helm package conf/chart --destination dist
@@ -45,7 +46,7 @@ jobs:
           docker save "respkv:$VERSION" | gzip >"dist/respkv-image-$VERSION-amd64.tar.gz"
       - name: Check that the image serves a SET
         run: |
-          docker run --detach --name respkv --pull never -p 127.0.0.1:6379:6379 "respkv:$VERSION"
+          docker run --detach --name respkv --pull never -p 127.0.0.1:6379:6379 -e RESPKV_PROTECTED_MODE=no "respkv:$VERSION"
           trap 'docker logs respkv; docker rm --force --volumes respkv' EXIT
           .ci/release smoke 6379
       - uses: actions/upload-artifact@v6

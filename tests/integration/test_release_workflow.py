@@ -26,6 +26,7 @@ case $* in
 esac
 """
 CHART = "respkv-1.2.3.tgz"
+PYSYNCOBJ = "pysyncobj-0.3.17-py3-none-any.whl"
 
 
 def release(root: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -41,7 +42,8 @@ def write(file: Path, text: str) -> Path:
 
 def publish(root: Path, content: str, fail: str = "") -> bool:
     write(root / "bin/gh", FAKE_GH).chmod(0o755)
-    write(root / "dist" / CHART, content)
+    for name in (CHART, PYSYNCOBJ):
+        write(root / "dist" / name, content)
     return release(root, "publish", "v1.2.3", FAIL=fail).returncode == 0
 
 
@@ -49,7 +51,8 @@ def published(root: Path) -> str | None:
     """Returns the content of the published file after verifying its checksum, or None if nothing is public."""
     if not (root / "release").exists() or (root / "is_draft").read_text() == "true\n":
         return None
-    subprocess.run(["sha256sum", "--check", "SHA256SUMS"], cwd=root / "release", check=True)
+    checked = subprocess.check_output(["sha256sum", "--check", "SHA256SUMS"], cwd=root / "release", text=True)
+    assert checked.splitlines() == [f"{CHART}: OK", f"{PYSYNCOBJ}: OK"]
     return (root / "release" / CHART).read_text()
 
 
