@@ -1,17 +1,15 @@
 # One respkv node. From the root of the repository:
 #
 #   docker build -f conf/Dockerfile -t respkv .
-#   docker run --rm -p 127.0.0.1:6379:6379 -v respkv:/data respkv
-#   respkv shell PING    # or redis-cli ping
+#   docker run --rm -p 127.0.0.1:6379:6379 -e RESPKV_REQUIREPASS=PASSWORD -v respkv:/data respkv
+#   RESPKVCLI_AUTH=PASSWORD respkv shell PING    # or redis-cli -a PASSWORD ping
 #
-# This serves local clients and containers on the same network. Only Docker restricts access: `-p 6379:6379` admits
-# everyone who can reach this machine, regardless of its firewall. Set a password in that case:
+# RESPKV_REQUIREPASS_FILE=/run/secrets/NAME reads the password from a Docker secret instead. Without a password, the node
+# refuses clients outside the container and is unhealthy. `-e RESPKV_PROTECTED_MODE=no` admits all who can reach it: with
+# `-p 6379:6379`, that is everyone who can reach this machine, regardless of its firewall.
 #
-#   docker run --rm -p 6379:6379 -e RESPKV_REQUIREPASS=... -v respkv:/data respkv
-#
-# RESPKV_REQUIREPASS_FILE=/run/secrets/NAME reads the password from a Docker secret instead.
-# Set options with variables (`-e RESPKV_MAXMEMORY=1gb`) or flags (`respkv server --port 7000`). With your own file
-# (`respkv server --config FILE`), outside clients need a password unless the file sets `protected-mode = "no"`.
+# Set options with variables (`-e RESPKV_MAXMEMORY=1gb`), flags (`respkv server --port 7000`) or your own file
+# (`respkv server --config FILE`).
 #
 # Redis Cluster clients use port 7379. Publish it under the same number. If clients reach the container at an address
 # other than its own, as with `-p`, announce that address with RESPKV_CLUSTER_ANNOUNCE_IP.
@@ -25,7 +23,9 @@ COPY respkv ./respkv
 COPY conf ./conf
 # The lock file pins the dependencies to the tested versions. As a constraint, it installs no test tools.
 COPY tests/requirements.txt ./tests/
-RUN python -m venv /opt/respkv && /opt/respkv/bin/pip install --no-cache-dir -c tests/requirements.txt '.[rocksdb,s3,search]'
+COPY .ci/pysyncobj ./.ci/
+RUN sh .ci/pysyncobj python wheels
+RUN python -m venv /opt/respkv && /opt/respkv/bin/pip install --no-cache-dir --find-links wheels -c tests/requirements.txt '.[rocksdb,s3,search]'
 
 FROM python:3.13-slim
 # /data belongs to group root, because `--user 1000` and platforms that assign a user id run with that group.

@@ -1,13 +1,14 @@
 # Three nodes, Prometheus and Grafana. From the root of the repository:
 #
 #   export RESPKV_CLUSTER_SECRET=$(openssl rand -hex 32)
+#   export RESPKV_REQUIREPASS=$(openssl rand -hex 16)
 #   chmod a+r conf/prometheus.yml conf/alerts.yml    # Prometheus runs as another user
 #   docker compose -f conf/compose.yaml up --build --wait
-#   docker compose -f conf/compose.yaml exec n1 /opt/respkv/bin/respkv shell    # or redis-cli -p 6379
+#   docker compose -f conf/compose.yaml exec n1 /opt/respkv/bin/respkv shell    # or redis-cli -a "$RESPKV_REQUIREPASS"
 #
-# Keep the secret for later Compose commands. The cluster view announces the names n1, n2 and n3, which resolve only
-# inside the `respkv` network; from outside, use the standalone view. The ports are published to this machine only; set
-# RESPKV_REQUIREPASS before exposing them.
+# Keep both values for later Compose commands. To admit clients without a password, set RESPKV_REQUIREPASS to the empty
+# string, and RESPKV_PROTECTED_MODE to `no`. The ports are published to this machine only. The cluster view announces the
+# names n1, n2 and n3, which resolve only inside the `respkv` network; from outside, use the standalone view.
 name: respkv
 
 x-node: &node
@@ -28,7 +29,9 @@ x-node: &node
 x-environment: &environment
   RESPKV_CLUSTER_ID: compose
   RESPKV_CLUSTER_SECRET: ${RESPKV_CLUSTER_SECRET:?set it as shown at the top of conf/compose.yaml}
-  RESPKV_REQUIREPASS: ${RESPKV_REQUIREPASS:-}
+  RESPKV_REQUIREPASS: ${RESPKV_REQUIREPASS?set it as shown at the top of conf/compose.yaml}
+  RESPKV_PROTECTED_MODE: ${RESPKV_PROTECTED_MODE:-}
+  RESPKVCLI_AUTH: ${RESPKV_REQUIREPASS:-}  # for `docker compose exec ... respkv shell`
   RESPKV_CLUSTER_SHARDS: "3"  # spreads the load, but commands that span shards are slower
   RESPKV_CLUSTER_REPLICAS: "3"
   RESPKV_CLUSTER_NODES: n1=n1:6379,n2=n2:6379,n3=n3:6379

@@ -63,4 +63,4 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-# Generated from the Helm chart in conf/chart; checksum 51a71b620e55.
+# Generated from the Helm chart in conf/chart; checksum 9aea150db6d6.

@@ -32,12 +32,21 @@ def image_config(**variables: str) -> Config:
     return load(ROOT / copied[environ[CONFIG_VARIABLE]], environ | variables)
 
 
-def test_the_image_accepts_remote_clients_and_warns_if_there_is_no_password() -> None:
-    config = image_config()
-    assert not config.protected_mode
+@pytest.mark.parametrize(
+    ("variables", "is_protected"),
+    [
+        ({}, True),
+        ({"RESPKV_REQUIREPASS": "", "RESPKV_PROTECTED_MODE": ""}, True),  # as Compose passes what is not set
+        ({"RESPKV_REQUIREPASS": "secret"}, False),
+        ({"RESPKV_PROTECTED_MODE": "no"}, False),
+    ],
+)
+def test_the_image_admits_remote_clients_only_with_a_password_or_when_told_to(
+    variables: dict[str, str], is_protected: bool
+) -> None:
+    config = image_config(**variables)
     assert config.bind_addresses == ("0.0.0.0", "-::")
-    assert "anyone who can reach" in str(warning(config))
-    assert warning(image_config(RESPKV_REQUIREPASS="secret")) is None
+    assert access_of(config).is_protected == is_protected
 
 
 def test_the_image_has_the_extras_for_rocksdb_s3_and_vector_search() -> None:
@@ -66,12 +75,17 @@ def test_a_node_warns_when_protected_mode_will_reject_remote_clients() -> None:
     assert warning(load(environ={})) is None
     assert warning(load(environ={}, flags={"bind": "127.0.0.1 -::1"})) is None
     assert "only local clients" in str(warning(load(environ={}, flags={"bind": "127.0.0.1 10.0.0.1"})))
+    assert "anyone who can reach" in str(warning(image_config(RESPKV_PROTECTED_MODE="no")))
+
+
+def access_of(config: Config) -> Access:
+    access = Access.without_clients(config, stopped_clock())
+    access.known = True
+    return access
 
 
 def warning(config: Config) -> str | None:
-    access = Access.without_clients(config, stopped_clock())
-    access.known = True
-    return access.warning()
+    return access_of(config).warning()
 
 
 @contextmanager
