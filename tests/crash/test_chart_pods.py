@@ -19,6 +19,8 @@ import pytest
 import redis
 
 from respkv.admin.backup.opening import open_destination
+from respkv.version import __version__
+from tests.released.version import LATEST
 from tests.support.archiving import restored, wait_restorable
 from tests.support.certificates import Authority
 from tests.support.chart import HELM, render
@@ -46,7 +48,7 @@ class Release(Namespace):
         password: the one that the clients use.
     """
 
-    def __init__(self, directory: Path, s3: S3Mock) -> None:
+    def __init__(self, directory: Path, s3: S3Mock, source: Path = ROOT) -> None:
         self.values = {
             "shards": 2,
             # With `authClients`, the archiver's certificate matters too.
@@ -54,7 +56,9 @@ class Release(Namespace):
             "sentinel": {"enabled": True},
             "backup": {"enabled": True, "destination": s3.url("shop"), "existingSecret": "aws"},
         }
-        super().__init__(directory, render(self.values, namespace=NAMESPACE))
+        super().__init__(directory, render(self.values, namespace=NAMESPACE, chart=source / "conf/chart"))
+        for pod in (*self.pods, self.archiver):
+            pod.install(source)
         self.password = self.sources["Secret", "respkv"]["password"]
         self.patch("Secret", "aws", s3.variables)
         self._authority = Authority(directory)
@@ -68,9 +72,12 @@ class Release(Namespace):
         self.create(*self.pods[: self.spec["replicas"]])
         self.wait_ready()
 
-    def upgrade(self, **values: Any) -> None:
+    def upgrade(self, source: Path = ROOT, **values: Any) -> None:
+        """Applies the chart of `source`, whose program each pod runs from its next start on."""
         self.values |= values
-        self.apply(render(self.values, namespace=NAMESPACE))
+        self.apply(render(self.values, namespace=NAMESPACE, chart=source / "conf/chart"))
+        for pod in (*self.pods, self.archiver):
+            pod.install(source)
 
     def wait_archived(self) -> dict[bytes, Any]:
         """Returns the archive's data once it covers the present without a gap."""
@@ -251,6 +258,26 @@ def maintenance(directory: Path) -> None:
         assert not [pod.name for pod in (*release.pods, release.archiver) if "Traceback" in pod.log()]
 
 
+def upgrade_and_roll_back(directory: Path) -> None:
+    with S3Mock() as s3:
+        release = Release(directory, s3, directory / "released")
+        release.create_archiver()
+        writers = list(map(Writer, (release.standalone_client, release.cluster_client, release.sentinel_client)))
+        for source in (ROOT, directory / "released"):
+            wait_for_writes(writers)
+            release.upgrade(source)
+            release.follow(UPDATE_LOOP)
+            release.follow("kubectl rollout restart deployment/respkv-backup")
+            for pod in release.running():
+                info = release.pod_client(pod).info("everything")
+                assert (info["respkv_version"] == __version__, info["peers_tls"]) == (source == ROOT, 2)
+        for writer in writers:
+            writer.stop()
+            assert not [error for error in writer.errors if REFUSAL.search(error)]
+        keys = [key for writer in writers for key in writer.acknowledged]
+        assert release.standalone_client().mget(keys) == list(map(release.wait_archived().get, keys)) == keys
+
+
 def secret_changed_first(directory: Path) -> None:
     with S3Mock() as s3:
         release = Release(directory, s3)
@@ -289,6 +316,11 @@ def _programs() -> None:
 
 def test_clients_lose_nothing_through_an_expiry_a_password_change_an_update_and_a_join(tmp_path: Path) -> None:
     run_isolated(maintenance, tmp_path)
+
+
+def test_the_released_chart_is_upgraded_and_rolled_back_while_clients_write(tmp_path: Path) -> None:
+    LATEST.program(tmp_path / "released")
+    run_isolated(upgrade_and_roll_back, tmp_path)
 
 
 def test_the_remedy_for_a_secret_that_was_changed_first(tmp_path: Path) -> None:

@@ -81,7 +81,13 @@ class Machine:
         source = self.root / "opt/respkv/source"
         write_script(self.bin / "respkv", f'PYTHONPATH=$(readlink {source}) exec {sys.executable} -P -m respkv "$@"')
         write_script(self.bin / "sleep", f"exec {shutil.which('sleep')} 0.2")  # shortens polling loops
-        source.symlink_to(ROOT)
+        self.install(ROOT)
+
+    def install(self, source: Path) -> None:
+        """Makes the `respkv` command run the program in the directory `source`."""
+        link = self.root / "opt/respkv/source"
+        link.unlink(missing_ok=True)
+        link.symlink_to(source)
 
     def set_address(self, number: int) -> None:
         self.host = f"{NET}.{number}"

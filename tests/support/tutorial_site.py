@@ -7,7 +7,7 @@ from pathlib import Path
 
 from respkv.admin.client import Address, Client
 from respkv.admin.tls import TlsOptions
-from tests.support.cluster import REPLY_S
+from tests.support.cluster import REPLY_S, ROOT
 from tests.support.machines import Machine, write_script
 from tests.support.runbooks import ADMIN_MACHINE, UNIT, Site
 
@@ -46,10 +46,13 @@ class TutorialSite(Site):
 
     machine_type = TutorialMachine
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory)
+    def __init__(self, directory: Path, source: Path = ROOT) -> None:
+        """`source` has the program and the tutorial that the operator starts with."""
+        super().__init__(directory, source / "docs/tutorial.md")
+        self[ADMIN_MACHINE].install(source)
         write_script(self[ADMIN_MACHINE].bin / "scp", _SCP)
         for number in range(1, 5):
+            self[f"n{number}"].install(source)
             (self[f"n{number}"].root / UNIT).unlink()
 
     def variables(self, machine: Machine) -> dict[str, str]:
