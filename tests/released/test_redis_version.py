@@ -16,21 +16,21 @@ def test_the_option_waits_for_cluster_version_5(version: Version, released: Prog
     with cluster(version.unpack("cluster", tmp_path), start=False, **STABLE_LEADERS) as nodes:
         first, second, old = nodes.nodes
 
-        def replies() -> set[tuple[bytes, bytes]]:
-            script = "return redis.call('ECHO', 3.14)"
-            return {(node.call("HELLO")[3], node.call("EVAL", script, "0")) for node in nodes.nodes}
+        def replies() -> set[bytes]:
+            script = "return redis.REDIS_VERSION"
+            return {each for node in nodes.nodes for each in (node.call("HELLO")[3], node.call("EVAL", script, "0"))}
 
         first.options["REDIS_VERSION"] = second.options["REDIS_VERSION"] = "8.8.0"
         released.run(old)
         nodes.start()
-        assert replies() == {(b"7.4.0", b"3.1400000000000001")}
+        assert replies() == {b"7.4.0"}
 
         old.options["REDIS_VERSION"] = "8.8.0"
         restart(nodes, old, CURRENT)
         wait_until(lambda: first.is_connected_to("n2") and first.is_connected_to("n3"), "all nodes are connected")
         status = nodes.operate("status")
         assert "redis-version of n1, n2, n3 is not in effect" in status.stdout + status.stderr
-        assert replies() == {(b"7.4.0", b"3.1400000000000001")}
+        assert replies() == {b"7.4.0"}
 
         nodes.change("change", "upgrade")
-        wait_until(lambda: replies() == {(b"8.8.0", b"3.14")}, "all nodes use the option")
+        wait_until(lambda: replies() == {b"8.8.0"}, "all nodes use the option")

@@ -26,9 +26,11 @@ from respkv.keyspace.geohash import LATITUDE_MAX, LONGITUDE_MAX, Box, Circle, Po
 from respkv.keyspace.suspension import checked
 from respkv.reply import NULL_ARRAY, Decimal, Reply, RespError
 from respkv.reply_limit import Meter
+from respkv.version import version_number
 
 _METRES: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _METRES_MAX: Final = 1e9  # exceeds any distance on Earth
+_DOUBLE_COORDINATES_SINCE: Final = 0x08_00_00  # earlier versions print 17 decimal places
 _BATCH_MEMBERS: Final = 1000
 _DENSE_MEMBERS: Final = 32  # in the centre cell; fewer take less time to read than to exclude
 _FEW_MEMBERS: Final = 128  # reading this many takes about as long as a best-first search
@@ -94,7 +96,7 @@ def _distance_text(length: float) -> bytes:
 
 
 def _coordinates(point: Point, ctx: Context) -> list[Reply]:
-    if ctx.short_doubles():
+    if version_number(ctx.redis_version()) >= _DOUBLE_COORDINATES_SINCE:
         return list(point)
     return [Decimal((b"%.17f" % degrees).rstrip(b"0").rstrip(b".")) for degrees in point]
 

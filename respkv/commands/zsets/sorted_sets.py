@@ -354,6 +354,6 @@ def zscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _fits_listpack(db: Db, key: bytes) -> bool:
-    """Redis 8's ZSCAN prints short doubles only for such a set. The limits are the defaults, which all nodes share."""
+    """Redis's ZSCAN prints short doubles only for such a set. The limits are the defaults, which all nodes share."""
     value, limits = db.collection(SortedSetValue, key), Encodings()
     return value is None or not any(limits.is_large_with(value.type, len(value), *item) for item in value.items())

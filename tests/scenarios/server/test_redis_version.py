@@ -8,8 +8,8 @@ from respkv.admin.overview import NodeStatus, find_warnings
 from tests.sim.cluster import Sim
 
 OLD, NEW = "7.4.0", "8.8.0"
-TEXTS = {OLD: b"3.1400000000000001", NEW: b"3.14"}
-NUMBERS = {OLD: 0x070400, NEW: 0x080800}
+TEXTS = {"7.0.15": b"3.1400000000000001", OLD: b"3.14", NEW: b"3.14"}
+NUMBERS = {"7.0.15": 0x07000F, OLD: 0x070400, NEW: 0x080800}
 SCRIPT = "return{redis.REDIS_VERSION_NUM,redis.call('ECHO',3.14),redis.pcall('ZSCORE','z','m')}"
 LIBRARY = (
     b"#!lua name=l\nlocal version = redis.REDIS_VERSION redis.register_function('f', function() return version end)"
@@ -53,6 +53,17 @@ def test_a_rolling_change_takes_effect_with_the_last_node() -> None:
         sim.call("c", f"CONFIG SET redis-version {OLD}")
         assert_reports(sim, OLD)
         assert b"redis_version" not in sim.world.cluster_map.to_bytes()
+
+
+def test_versions_before_7_2_have_long_doubles() -> None:
+    with Sim(redis_version="7.0.15") as sim:
+        assert_reports(sim, "7.0.15")
+
+
+@pytest.mark.parametrize(("version", "longitude"), [(OLD, b"13.36138933897018433"), (NEW, b"13.361389338970184")])
+def test_coordinates_are_short_doubles_from_8_0_on(version: str, longitude: bytes) -> None:
+    with Sim(1, redis_version=version) as sim, sim.connect("a") as wire:
+        assert wire.pipeline("GEOADD g 13.361389 38.115556 m", "GEOPOS g m")[-1][0][0] == longitude
 
 
 @pytest.mark.parametrize(("version", "nacked"), [(OLD, None), ("8.6.0", None), (NEW, 2)])
