@@ -10,6 +10,8 @@ from itertools import islice
 
 import hiredis
 
+from respkv.admin.client_name import CLIENT_NAME
+
 HOST = "127.0.0.1"
 READ_BYTES = 1 << 16
 KEYS_PER_BATCH = 1000
@@ -26,6 +28,9 @@ def ask(port: int, *args: str, timeout_s: float = 5.0) -> object:
     """Sends one command and returns its reply, with text as str. Raises ServerError."""
     try:
         with socket.create_connection((HOST, port), timeout=timeout_s) as sock:
+            if args[0] == "CLUSTER":  # the standalone port answers only respkv's tools
+                sock.sendall(_pack("CLIENT", "SETNAME", CLIENT_NAME))
+                _read_reply(sock)
             sock.sendall(_pack(*args))
             return _read_reply(sock)
     except OSError as error:

@@ -1,10 +1,8 @@
-"""Compares the replies under `strict-standalone` with a standalone redis-server, and imports from that server."""
+"""Compares the replies under `strict-standalone` with a standalone redis-server."""
 
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 
 import pytest
@@ -23,8 +21,6 @@ Ports = tuple[int, int]  # redis-server, respkv
 @pytest.fixture(scope="module")
 def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
     with running_redis(tmp_path_factory.mktemp("redis")) as theirs, respkv(tmp_path_factory.mktemp("node")) as ours:
-        with Wire(ours) as wire:
-            wire("CONFIG SET strict-standalone yes")
         yield theirs, ours
 
 
@@ -66,13 +62,3 @@ def test_info_and_hello_report_the_mode_of_redis(ports: Ports) -> None:
         return [info["redis_mode"], info["role"], info["cluster_enabled"], hello[b"mode"], hello[b"role"]]
 
     assert mode(ports[0]) == mode(ports[1])
-
-
-def test_an_import_advises_the_option_until_it_is_set(ports: Ports) -> None:
-    source, target = (f"127.0.0.1:{port}" for port in ports)
-    for value in ("no", "yes"):
-        with Wire(ports[1]) as wire:
-            wire(f"CONFIG SET strict-standalone {value}")
-        command = [sys.executable, "-m", "respkv", "import", source, "--once", "--url", target]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
-        assert ("`strict-standalone yes` on n1" in done.stderr) == (value == "no")

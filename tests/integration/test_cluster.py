@@ -32,13 +32,12 @@ def client(cluster: TestCluster) -> Iterator[RedisCluster]:
         yield client
 
 
-def test_all_nodes_report_the_same_slot_map_on_both_ports(cluster: TestCluster, wire: Wire) -> None:
+def test_all_nodes_report_the_same_slot_map(cluster: TestCluster, wire: Wire) -> None:
     expected = wire("CLUSTER SLOTS")
     assert {row[2][1] for row in expected} == {node.cluster_port for node in cluster.nodes}
     for node in cluster.nodes:
-        for listener in (node.port, node.cluster_port):
-            with Wire(listener) as other:
-                assert other("CLUSTER SLOTS") == expected
+        with Wire(node.cluster_port) as other:
+            assert other("CLUSTER SLOTS") == expected
 
 
 def test_the_key_counts_of_the_masters_add_up_to_the_total(client: RedisCluster) -> None:

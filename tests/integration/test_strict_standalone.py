@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     """Two nodes that lead one shard each. Their cluster ports need TLS, which the tools are not given."""
     tls = Authority(tmp_path_factory.mktemp("tls")).node_options()
-    with stable_cluster(tmp_path_factory.mktemp("nodes"), 2, 2, start=False, STRICT_STANDALONE="yes") as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("nodes"), 2, 2, start=False) as cluster:
         for node in cluster.nodes:
             node.options |= tls | {"TLS_CLUSTER_PORT": str(node.cluster_port), "METRICS_PORT": str(free_ports(1))}
         cluster.start()
@@ -95,7 +95,7 @@ def test_the_commands_that_inspect_and_copy(cluster: TestCluster, first: Address
 @pytest.mark.campaign
 def test_the_cluster_is_the_standby_of_an_embedded_server(cluster: TestCluster, first: Address, tmp_path: Path) -> None:
     cluster["n1"].call("FLUSHALL")
-    with embedded_server(strict_standalone=True) as server, Client(source := Address.parse(server.url)) as client:
+    with embedded_server() as server, Client(source := Address.parse(server.url)) as client:
         with pytest.raises(ClientError, match="cluster support disabled"):
             client.call("CLUSTER", "INFO")
         with archiving(DirectoryDestination(tmp_path, creates=True), source) as archiver:

@@ -20,6 +20,7 @@ from typing import Any
 
 import hiredis
 
+from respkv.admin.client_name import CLIENT_NAME
 from tests.sim.checks.linearizable import History, Operation
 from tests.sim.checks.model import Failure
 from tests.support.cluster import REPLY_S, NodeProcess
@@ -325,6 +326,9 @@ class KeyspaceChecker(Connection):
 
     def _server(self) -> None:
         command = self.random.choice([each for each in SERVER_COMMANDS if self._has_replica or each[0] != b"DEBUG"])
+        # The standalone port answers CLUSTER only for respkv's tools.
+        if command[0] == b"CLUSTER" and self._ask(b"CLIENT", b"SETNAME", CLIENT_NAME.encode()) != b"OK":
+            return
         reply = self._ask(*command)
         if isinstance(reply, Exception):
             return

@@ -86,7 +86,7 @@ def test_a_node_serves_while_its_new_replica_loads_a_snapshot(sim: Sim) -> None:
     assert client.incr("counter") == 1
     assert client.info("everything")["replicas_held"] == 1
     sim.run_until(lambda: sim["b"].server.readiness.problem() is None)
-    [shard] = sim.connect("a").pipeline("HELLO 3", "CLUSTER SHARDS")[-1]
+    [shard] = sim.connect("a", cluster_view=True).pipeline("HELLO 3", "CLUSTER SHARDS")[-1]
     roles = [(each[b"role"], each[b"health"]) for each in shard[b"nodes"]]
     assert roles == [(b"replica", b"loading"), (b"master", b"online")]
     sim.act("b", lambda: worker.submit_slow(*load.call_args.args))

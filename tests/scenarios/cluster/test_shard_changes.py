@@ -31,7 +31,7 @@ def test_a_single_node_grows_restarts_and_shrinks(capsys: pytest.CaptureFixture[
         assert run_command_line(sim, add_shard_request(None), wait=False) == 0
         assert "`shard add --id 1` is already running" in capsys.readouterr().out
         sha = client.script_load("return redis.call('GET', KEYS[1])")  # the target has no slots yet
-        assert len(sim.call("a", "CLUSTER SHARDS")) == 1
+        assert len(sim.connect("a", cluster_view=True)("CLUSTER SHARDS")) == 1
         assert client.function_delete("early")
         finish_move(sim)
         [first], [second] = sim.keys_of_shard(0), sim.keys_of_shard(1)

@@ -82,7 +82,7 @@ def test_status_passes_under_writes_although_the_nodes_are_queried_at_different_
 
 def test_status_sees_a_node_catch_up_through_a_relay(monkeypatch: pytest.MonkeyPatch) -> None:
     with Sim(shards=2) as sim:
-        wire = sim.connect("a")
+        wire = sim.connect("a", cluster_view=True)
 
         def query(address: Address, _slow: int = 0, *, lists_nodes: bool = False) -> NodeStatus:
             if address.host != "outside":

@@ -214,7 +214,8 @@ def test_command_subcommands_look_up_individual_commands(wire: Wire) -> None:
     assert wire("COMMAND LIST FILTERBY MODULE any") == []
 
 
-def test_every_help_reply_ends_with_the_help_subcommand(wire: Wire) -> None:
+def test_every_help_reply_ends_with_the_help_subcommand(sim: Sim) -> None:
+    wire = sim.connect("a", cluster_view=True)
     for container in (b"CLIENT", b"CLUSTER", b"COMMAND", b"CONFIG", b"DEBUG"):
         lines = wire([container, b"help"])
         assert isinstance(lines, list)

@@ -62,7 +62,7 @@ def test_messages_of_one_publisher_arrive_in_order(sim):
 
 
 def test_shard_channels_are_bound_to_a_node_only_in_the_cluster_view(sim):
-    slot, owner = sim.call("a", "CLUSTER KEYSLOT s"), sim.leader(sim.shard_of("s"))
+    slot, owner = sim.connect("a", cluster_view=True)("CLUSTER KEYSLOT s"), sim.leader(sim.shard_of("s"))
     assert sim.call("a", "SSUBSCRIBE s t") == [b"ssubscribe", b"s", 1]
     found = {name: sim.connect(name, cluster_view=True)("SSUBSCRIBE s") for name in "abc"}
     assert found.pop(owner) == [b"ssubscribe", b"s", 1]
@@ -188,7 +188,7 @@ def test_noloop_skips_own_writes_on_remote_shards(sim):
 
 def test_a_pause_applies_to_all_nodes_unless_sent_to_the_cluster_view(sim):
     admin, other, cluster = sim.connect("a"), sim.connect("b"), sim.connect("a", cluster_view=True)
-    assert sim.info("a", "clients")["cluster_connections"] == "2"
+    assert b"cluster_connections:2\r\n" in cluster("INFO clients")
     assert admin("CLIENT PAUSE 100000 WRITE") == b"OK"
     other.send("SET k 1")
     sim.run_until(lambda: sim.info("b", "clients")["blocked_clients"] == "1")

@@ -22,7 +22,7 @@ def state(sim: Sim, observer: str, name: str) -> tuple[bytes, bytes, bool]:
 
 
 def slots(sim: Sim, name: str) -> list[int]:
-    info = parse_info(sim.call(name, "CLUSTER INFO").decode())
+    info = parse_info(sim.connect(name, cluster_view=True)("CLUSTER INFO").decode())
     return [int(info[f"cluster_slots_{each}"]) for each in ("ok", "pfail", "fail")]
 
 

@@ -401,7 +401,9 @@ def test_only_the_master_of_a_slot_and_the_listed_replicas_report_its_keys(clust
     cluster.run(0.3)  # until the followers have the keys
     masters = [cluster.view(name) for name in "abc"]
     assert [keys_in_slot(each, b"a") for each in masters] == [5, 0, 0]
-    assert [keys_in_slot(cluster.connect(name), b"a") for name in "abc"] == [5, 5, 5]
+    for name in "abc":
+        cluster.call(name, "CONFIG SET strict-standalone no")
+        assert keys_in_slot(cluster.connect(name), b"a") == 5
     cluster.lead("b", 0)  # a becomes a replica
     assert [keys_in_slot(each, b"a") for each in masters] == [5, 5, 0]
     cluster.lead("a", 0)

@@ -162,7 +162,7 @@ def deployment(request: pytest.FixtureRequest) -> Deployment:
 
 @pytest.fixture(scope="module")
 def sim(deployment: Deployment) -> Iterator[Sim]:
-    options = {"appendfsync": deployment.appendfsync, "strict_standalone": True, "sentinel_port": SENTINEL_PORT}
+    options = {"appendfsync": deployment.appendfsync, "sentinel_port": SENTINEL_PORT}
     if deployment.logs_in:
         [rules] = re.findall(r'"app on >\S+ (.*)"', sections("tutorial.md")["4. Configure the nodes"][0])
         options |= {"user": ("default off", f"app on >secret {rules}"), "sentinel_password": "sentinel-secret"}

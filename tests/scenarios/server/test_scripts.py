@@ -154,8 +154,8 @@ def test_scripts_and_libraries_can_use_valkeys_names(client: redis.Redis) -> Non
         client.eval("server.call = nil", 0)
 
 
-def test_scripts_can_inspect_subscribers_and_the_cluster(sim: Sim) -> None:
-    with sim.connect("a") as subscriber, sim.connect("a") as wire:
+def test_scripts_can_inspect_subscribers_and_the_cluster() -> None:
+    with Sim(nodes=1, strict_standalone=False) as sim, sim.connect("a") as subscriber, sim.connect("a") as wire:
 
         def call(command: str) -> object:
             return wire([b"EVAL_RO", b"return redis.call(unpack(ARGV))", b"0", *command.encode().split()])

@@ -17,7 +17,7 @@ SCRIPT = [b"EVAL", b"return redis.pcall('CLUSTER', 'KEYSLOT', '')", b"0"]
 
 @pytest.fixture
 def sim() -> Iterator[Sim]:
-    with Sim(shards=2, strict_standalone=True) as sim:
+    with Sim(shards=2) as sim:
         yield sim
 
 

@@ -39,10 +39,7 @@ func firstError(results []rueidis.RedisResult) error {
 
 func rueidisSteps() []step {
 	client, store := must(connectRueidis()), rueidis.NewLuaScript(storeScript)
-	// Without strict-standalone, rueidis takes a node for a cluster, as docs/moving.md says.
-	if settings == "manual" || mode != "standalone" {
-		expect("mode", client.Mode(), mode)
-	}
+	expect("mode", client.Mode(), mode)
 	set := func(key, value string) rueidis.Completed { return client.B().Set().Key(key).Value(value).Build() }
 	pipeline := func(key, value string) error {
 		otherSlot := prefix + value
