@@ -22,7 +22,7 @@ from typing import IO, BinaryIO, Final
 
 from respkv.admin.backup.target import refuse_standby
 from respkv.admin.client import Address, Client, ClientError, is_transient
-from respkv.admin.overview import gather, query_node
+from respkv.admin.overview import query_node
 from respkv.admin.transfer.comparing import definition_differences, differences
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.output import creating
@@ -217,8 +217,6 @@ def _import_server(address: Address, job: Import, *, once: bool) -> None:
     with _explain_permission_errors(address):
         masters = cluster_masters(address) if is_cluster(address) else {}
         addresses = list(masters.values()) or [address]
-        if not masters:
-            job.advice["strict-standalone"] = _standalone_advice(job.target[0])
         # Keys may move between masters while their snapshots are taken. Following finds them, but overwrites keys.
         follows = not once or (len(addresses) > 1 and not job.keeps_existing)
         if follows:
@@ -231,15 +229,6 @@ def _import_server(address: Address, job: Import, *, once: bool) -> None:
         else:
             with nullcontext() if follows else failing_if_slots_move(addresses):
                 _import_as_replica(first, masters, job, once=once, follows=follows)
-
-
-def _standalone_advice(target: Address) -> str:
-    """Advises `strict-standalone` if it is off on a node. Redis and earlier releases do not report the option."""
-    names = ", ".join(node.node for node in gather(target) if node.info.get("strict_standalone") == "0")
-    return names and (
-        f"the source is a standalone server: set `strict-standalone yes` on {names} before clients switch, or those"
-        " that detect their mode will take respkv for a Redis Cluster"
-    )
 
 
 def _version_advice(version: str, target: Address) -> str:
