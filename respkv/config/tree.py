@@ -184,7 +184,7 @@ class Config:
         "0", "unixsocketperm", permissions, "Permissions of the Unix socket, in octal; 0 uses the umask."
     )
     strict_standalone: bool = option(
-        False, "strict-standalone", yes_no, "Refuse Redis Cluster's commands in the standalone view.", live=True
+        True, "strict-standalone", yes_no, "Refuse Redis Cluster's commands in the standalone view.", live=True
     )
     ordered_pipelines: bool = option(
         False, "ordered-pipelines", yes_no, "Keep a connection's commands in order across shards.", live=True

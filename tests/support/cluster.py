@@ -242,6 +242,8 @@ class NodeProcess:
         """Runs one command on a new connection and returns the undecoded reply: bytes, int, None or a list."""
         assert self.running, f"{self.name} ended:\n{self.log()[-3000:]}"
         with Client(Address(self.host, self.port, self.options.get("REQUIREPASS", "")), timeout_s) as client:
+            if args[0] == "CLUSTER":
+                client.identify()  # the standalone port answers only respkv's tools
             return client.call(*args)
 
     def operate(self, *words: str, tunables: Tunables = DEFAULT_TUNABLES) -> subprocess.CompletedProcess[str]:
