@@ -250,12 +250,12 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         """A hash of the whole topology, as 16 hexadecimal digits."""
         return hashlib.sha256(self.to_bytes()).hexdigest()[:16]
 
-    def shards_in(self, fingerprint: str, zones: Mapping[str, str] | None = None) -> int | None:
+    def shards_in(self, fingerprint: str, zones: Mapping[str, str] | None = None, replicas: int = 0) -> int | None:
         """Returns the shard count with which this topology would have the hash `fingerprint`, or None if there is none.
 
-        `zones` are those with which this topology was built.
+        `zones` are those with which this topology was built. `replicas` replaces its number of replicas.
         """
-        replicas = len(self.shards[0].replicas)
+        replicas = replicas or len(self.shards[0].replicas)
         for shards in range(1, ring.SHARDS_MAX + 1):
             other = self.build(self.nodes, shards, replicas, cluster_id=self.cluster_id, epoch=self.epoch, zones=zones)
             if other.fingerprint == fingerprint:

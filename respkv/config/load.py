@@ -429,7 +429,9 @@ def _resolve(values: dict[str, Any]) -> Config:
         own["loopback_addresses"] = (IPV6_LOOPBACK,)  # some clients try only that address of `localhost`
     for field in ("port", "cluster_port", "peer_port"):
         own[field] = own.get(field) or getattr(mine, field)
-    config = Config(**own, cluster=Cluster(**cluster, nodes=nodes, shards_open="shards" not in cluster))
+    cluster |= {"shards_open": "shards" not in cluster, "replicas_open": "replicas" not in cluster}
+    cluster.setdefault("replicas", min(Cluster.replicas, len(nodes)))
+    config = Config(**own, cluster=Cluster(**cluster, nodes=nodes))
     _check(config)
     return config
 

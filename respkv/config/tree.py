@@ -50,6 +50,7 @@ from respkv.version import REDIS_VERSION
 
 ENVIRONMENT_PREFIX: Final = "RESPKV_"
 SHARDS_MAX: Final = 100  # the most that respkv.cluster.ring can place
+REPLICAS_MAX: Final = 15
 ENGINES: Final = ("bitcask", "rocksdb")  # those of respkv.storage.opening, which is too slow to import here
 _WILDCARDS: Final = {"*": "0.0.0.0", "-*": "-0.0.0.0", "::*": "::", "-::*": "-::"}  # noqa: S104
 POLICIES: Final = (
@@ -107,10 +108,19 @@ class Cluster:
         None, "secret-file", path, "File with the secret and, on a second line, the alternate; reloaded on change."
     )
     shards: int = option(1, "shards", integer(1, SHARDS_MAX), "Number of shards of a new cluster.")
-    replicas: int = option(1, "replicas", integer(1, 15), "Replicas per shard; 3 tolerate the loss of one node.")
+    replicas: int = option(
+        3, "replicas", integer(1, REPLICAS_MAX), "Replicas per shard of a new cluster; by default at most one per node."
+    )
     nodes: tuple[ClusterNode, ...] = ()
     # True if `shards` was not set, so that the number of shards is taken from the existing data.
     shards_open: bool = dataclasses.field(default=False, compare=False)
+    # The same for `replicas`, which has its default until the data has been read.
+    replicas_open: bool = dataclasses.field(default=False, compare=False)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the number of shards or of replicas may differ from that of the existing cluster."""
+        return self.shards_open or self.replicas_open
 
     @property
     def zones(self) -> dict[str, str]:
@@ -504,7 +514,7 @@ class Config:
         None, "sentinel-password-file", path, "File that holds sentinel-password."
     )
 
-    cluster: Cluster = Cluster()
+    cluster: Cluster = Cluster(replicas=1)
     file: Path | None = dataclasses.field(default=None, compare=False)  # the file that was loaded
     warnings: tuple[ConfigWarning, ...] = dataclasses.field(default=(), compare=False)  # logged once logging is set up
     # No option sets a password, but an unknown variable was probably meant to.

@@ -24,6 +24,10 @@ from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
+from respkv.config.advice import cluster_warnings
+from respkv.config.example import is_example_secret
+from respkv.fileio.disk import Disk
+from respkv.fileio.removal import remove_tree
 from respkv.node import standalone
 from respkv.node.identity import manifest
 from respkv.node.identity.manifest import WrongDirectory
@@ -61,7 +65,7 @@ def changed_map(directory: Path) -> ClusterMap | None:
 
 
 def resolve(config: Config, joined: ClusterMap | None = None) -> Config:
-    """Returns `config` with its number of shards set to that of the node's cluster map or data. Writes no files.
+    """Returns `config` with the numbers of shards and replicas of the node's cluster map or data. Writes no files.
 
     `joined` is the map that the node has just received by joining, if any.
 
@@ -80,7 +84,24 @@ def resolve(config: Config, joined: ClusterMap | None = None) -> Config:
 def resolve_founding(config: Config) -> Config:
     """Like `resolve`, for a cluster whose membership has never changed."""
     stored = manifest.read(config.dir)
-    return shard_count.resolve(config, len(stored.placement) if stored is not None else 0)
+    if stored is None:
+        return shard_count.resolve(config)
+    # The data of a single node may be restored to a cluster, which then is a new one.
+    is_same_cluster = set(stored.members) == {node.id for node in config.cluster.nodes}
+    replicas = len(stored.placement[0]) if is_same_cluster else config.cluster.replicas
+    return shard_count.resolve(config, len(stored.placement), replicas)
+
+
+def discard_guess(directory: Path, disk: Disk) -> None:
+    """Removes the empty replicas that the node has created for a wrong guess of their number. Raises OSError."""
+    journal = directory / "journal"
+    if not (shard_count.has_learned_replicas(directory) and journal.exists() and manifest.is_pristine(directory)):
+        return
+    # The segments go last, so that the directory stays pristine if this is interrupted.
+    for path in (*directory.glob("shard-*/"), *sorted(journal.iterdir(), reverse=True)):
+        if path.name != "lock":
+            remove_tree(path)
+    disk.sync_dir(journal)
 
 
 def load_map(directory: Path, configured: Topology, joined: ClusterMap | None = None) -> StoredMap:
@@ -99,6 +120,14 @@ def load_map(directory: Path, configured: Topology, joined: ClusterMap | None = 
     if len(configured.nodes) == 1:
         return StoredMap(map=replace(initial, version=NEWEST_VERSION))
     return StoredMap(map=initial, is_new=True)
+
+
+def warn_about_cluster(config: Config, topology: Topology) -> None:
+    """Logs what is unsafe about the cluster that has `topology`."""
+    nodes, replicas = len(topology.nodes), min(len(shard.replicas) for shard in topology.owning_shards)
+    warnings = cluster_warnings(nodes, replicas, has_example_secret=is_example_secret(config.cluster.secret))
+    for option, reason in warnings.items():
+        log.warning("unsafe_configuration", option=option, reason=reason)
 
 
 def watch_address(config: Config, maps: MapStore) -> None:

@@ -9,10 +9,8 @@ import os
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.acl.users import UsersError
-from respkv.cluster import map_store
 from respkv.config import Config, ConfigError
-from respkv.config.advice import cluster_warnings, secret_warnings
-from respkv.config.example import is_example_secret
+from respkv.config.advice import secret_warnings
 from respkv.fileio.disk import make_directory
 from respkv.net import tls
 from respkv.server.auth.access import Access
@@ -36,14 +34,7 @@ def check(config: Config) -> None:
 
 def warnings(config: Config) -> dict[str, str]:
     """Returns the warnings to log at startup, keyed by the configuration option that each concerns."""
-    cluster = config.cluster
-    nodes, replicas = len(cluster.nodes), cluster.replicas
-    stored = map_store.read(config.dir)
-    if stored is not None and stored.map.has_changed:
-        topology = stored.map.topology
-        nodes, replicas = len(topology.nodes), min(len(shard.replicas) for shard in topology.owning_shards)
-    about_cluster = cluster_warnings(nodes, replicas, has_example_secret=is_example_secret(cluster.secret))
-    return secret_warnings(config) | about_cluster | _owner_warnings(config)
+    return secret_warnings(config) | _owner_warnings(config)
 
 
 def _owner_warnings(config: Config) -> dict[str, str]:

@@ -227,7 +227,7 @@ def refuse_unusable(directory: Path, changed_map: ClusterMap | None) -> None:
 
 def _refuse_lost_map(directory: Path, stored: Manifest) -> None:
     """Raises WrongDirectory if the manifest shows a membership change, of which the directory has no map."""
-    if stored.epoch > 1 and not _is_pristine(directory):
+    if stored.epoch > 1 and not is_pristine(directory):
         raise WrongDirectory(
             f"the membership of the cluster has been changed online, but {directory / 'journal' / 'map'} is missing or"
             " corrupt. The data is unchanged. Copy that file from another node of the cluster, or from a copy of this"
@@ -271,12 +271,12 @@ def _check_against_map(
     Returns the manifest to use. `stored` is the directory's own, and `blank` is that of an empty directory.
     """
     node = blank.node
-    if cluster not in {"", cluster_map.cluster} and not _is_pristine(directory):
+    if cluster not in {"", cluster_map.cluster} and not is_pristine(directory):
         raise WrongDirectory(f"{directory} holds the data of another cluster than its map. {remedy_for(blank)}")
     if stored is None and _lists_as_peer(directory, node, len(blank.placement)):
         raise WrongDirectory(f"{directory} belongs to another node, not to {node}. {remedy_for(blank)}")
     if stored is None or not stored.joined:
-        return replace(blank, joined=not _is_pristine(directory))
+        return replace(blank, joined=not is_pristine(directory))
     is_fully_replicated = all(len(replicas) == len(blank.members) for replicas in blank.placement if replicas)
     if stored.node != node and not (is_fully_replicated and cluster_map.change is None):
         raise WrongDirectory(f"{wrong_owner(directory, stored.node, node)}. {remedy_for(blank)}")
@@ -298,7 +298,7 @@ def _check_against_configuration(directory: Path, topology: Topology, stored: Ma
     wanted = assigned(stored, topology, node)
     if stored == wanted:
         return stored
-    if _is_pristine(directory):
+    if is_pristine(directory):
         return blank
     if len(wanted.members) == 1:
         return wanted if len(stored.members) == 1 else _detached(directory, stored, blank)
@@ -389,7 +389,7 @@ def _logs(directory: Path) -> dict[int, ShardLog] | None:
         return None
 
 
-def _is_pristine(directory: Path) -> bool:
+def is_pristine(directory: Path) -> bool:
     """Whether the node has never taken part in an election or stored an entry."""
     logs = _logs(directory)
     if logs is None or (not logs and any(directory.glob("shard-*/"))):

@@ -82,7 +82,7 @@ def open_journal(
 
     def locked() -> None:
         remove_leftovers(config.dir)
-        shard_count.keep(config, disk)
+        shard_count.keep(config, disk, has_changed=has_changed)
         if has_changed and not list_segments(directory) and journal_existed(directory):
             # An invitation that named the old incarnation would make an empty replica count as intact.
             checkedfile.remove(directory / identity.NAME, disk)
