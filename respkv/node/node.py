@@ -144,6 +144,7 @@ class Node:
             self.core = core = self._make_core(directory)
         self.live.watch(core.peers.use_secrets)
         self.live.guard(core.peers.check_tls)
+        startup.warn_about_cluster(config, core.topology)
         startup.watch_address(config, core.maps)
         server = core.server
         self._connection_limit = ConnectionLimit(self.live, core.replicas.values(), lambda: len(core.topology.nodes))
