@@ -11,10 +11,10 @@ import asyncio
 import ssl
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, cast
+from contextlib import suppress
+from typing import Final, cast
 
-import uvloop.loop
-
+from respkv.net.tls_stream import RECORD_BYTES, TlsStream
 from respkv.system import platform
 
 SLICE_S_MIN: Final = 0.005
@@ -67,8 +67,8 @@ class StepQueue:
         return self._hellos.pop() if self._is_newest_first else self._hellos.popleft()
 
 
-class PacedHandshake(asyncio.BufferedProtocol):
-    """Stands between a TCP transport and the TLS layer of `protocol` until the handshake has ended.
+class PacedHandshake(asyncio.Protocol):
+    """The protocol of a TCP transport until its TLS handshake has ended. It then connects `protocol` to a `TlsStream`.
 
     `deadline` is postponed by the time in `queue`, for which the client is not to blame.
 
@@ -83,29 +83,28 @@ class PacedHandshake(asyncio.BufferedProtocol):
         self._loop = asyncio.get_running_loop()
         self.done: asyncio.Future[None] = self._loop.create_future()
         self.has_begun = False
-        # The loop's own methods create this layer too, but reveal it only after the handshake.
-        self._tls: asyncio.BufferedProtocol = cast("Any", uvloop.loop).SSLProtocol(
-            self._loop, protocol, context, self.done, server_side=True
-        )
+        self._protocol = protocol
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._queue = queue
         self._deadline = deadline
         self._left_s = 0.0
-        self._input_bytes = 0  # in the buffer of `_tls`, which has yet to be told
+        self._input = b""
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._tls.connection_made(transport)
 
-    def get_buffer(self, sizehint: int) -> Any:
-        return self._tls.get_buffer(sizehint)
-
-    def buffer_updated(self, nbytes: int) -> None:
+    def data_received(self, data: bytes) -> None:
         self._transport.pause_reading()
         if not (self.done.done() or self._deadline.expired()):
-            self._input_bytes, self._left_s = nbytes, cast("float", self._deadline.when()) - self._loop.time()
+            self._input, self._left_s = data, cast("float", self._deadline.when()) - self._loop.time()
             self._deadline.reschedule(None)
             self._queue.add(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self.done.done():
+            self.done.set_exception(exc or ConnectionResetError())
 
     @property
     def has_departed(self) -> bool:
@@ -113,33 +112,41 @@ class PacedHandshake(asyncio.BufferedProtocol):
         return sock is None or self._transport.is_closing() or platform.has_hung_up(sock.fileno())
 
     def step(self) -> None:
-        """Passes the waiting input to the TLS layer."""
+        """Passes the waiting input to OpenSSL."""
         if self.done.done() or self._transport.is_closing():
             return
         if not self.has_begun and self.has_departed:  # later input may end with a command, which must run
-            self._tls.eof_received()
+            self._transport.abort()
             return
         self.has_begun = True
         self._deadline.reschedule(self._loop.time() + self._left_s)
         self._transport.resume_reading()
         try:
-            self._tls.buffer_updated(self._input_bytes)
-            if self.done.done() and not self._transport.is_closing():
-                self._transport.set_protocol(self._tls)
-                self._tls.buffer_updated(0)  # delivers the rest of the input, which an end of file would discard
+            rest = self._advance()
+            self._transport.write(self._outgoing.read())
+            if rest is not None:
+                self._hand_over(rest)
+        except ssl.SSLError as error:
+            self.done.set_exception(error)
+            self._transport.abort()
         except Exception as error:  # noqa: BLE001 - a bug in one protocol must not stop the queue
             self._loop.call_exception_handler({"message": "TLS handshake step failed", "exception": error})
             self.done.cancel()
             self._transport.abort()
 
-    def eof_received(self) -> bool | None:
-        return self._tls.eof_received()
+    def _advance(self) -> bytes | None:
+        """Returns the input that OpenSSL has not been given once the handshake is complete, or None before that."""
+        data, self._input = self._input, b""
+        for end in range(RECORD_BYTES, len(data) + RECORD_BYTES, RECORD_BYTES):
+            self._incoming.write(data[end - RECORD_BYTES : end])
+            with suppress(ssl.SSLWantReadError):
+                self._tls.do_handshake()
+                return data[end:]
+        return None
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._tls.connection_lost(exc)
-
-    def pause_writing(self) -> None:
-        self._tls.pause_writing()
-
-    def resume_writing(self) -> None:
-        self._tls.resume_writing()
+    def _hand_over(self, rest: bytes) -> None:
+        stream = TlsStream(self._transport, self._protocol, self._tls, self._incoming, self._outgoing)
+        self._transport.set_protocol(stream)
+        self._protocol.connection_made(stream)
+        self.done.set_result(None)
+        stream.data_received(rest)

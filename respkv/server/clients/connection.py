@@ -235,7 +235,7 @@ class Connection(asyncio.Protocol):
         """Keeps the connection open until a client that has closed its side has received its replies."""
         if self.chunk or self.is_parked:
             self.executor.run_input_of(self)
-            self.writer.send_queued()
+        self.writer.send_queued()  # a large read has been executed already, and a closed transport drops its replies
         if self.blocked is not None:  # the client is probably gone and must not be given an element
             self.blocked.cancel()
             self.reply_queue.pop()  # a blocking command is alone in the last batch

@@ -302,7 +302,10 @@ class CommandRunner:
     ) -> list[list[bytes]]:
         """Executes one burst of `size` bytes, stopping at the deadline `until`. Returns the commands that remain."""
         batched, planner, session, now = self._batched, self._planner, connection.session, self._now()
-        session.last_at, session.last_args = now, commands[-1][:2]
+        last_args = commands[-1][:2]
+        if len(last_args[-1]) > SMALL_READ_BYTES:  # it is no subcommand, and an idle client would keep it in memory
+            last_args = [last_args[0][:SMALL_READ_BYTES]]
+        session.last_at, session.last_args = now, last_args
         replies: list[Any] = []
         resolved = batched.resolve(commands)
         first = resolved[0] if connection.batchable else None

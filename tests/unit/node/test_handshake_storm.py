@@ -73,12 +73,9 @@ class Site(ExitStack):
         site, loop = self, asyncio.get_running_loop()
 
         class CountedSteps(ssl.SSLObject):
-            has_input = False  # the first call precedes the hello
-
             def do_handshake(self) -> None:
-                site.steps[site._iteration] += self.has_input
-                site._now += STEP_S * self.has_input
-                self.has_input = True
+                site.steps[site._iteration] += 1
+                site._now += STEP_S
                 super().do_handshake()
 
         class Receiver(asyncio.Protocol):
