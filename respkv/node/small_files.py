@@ -3,7 +3,7 @@
 | file                                                | if it is corrupt, unreadable or missing                       |
 | --------------------------------------------------- | ------------------------------------------------------------- |
 | `map`, `manifest`, `identity`, `recovery`           | its second copy is used (`respkv.fileio.checkedfile`)         |
-| `shards`, `users`, `archivers`, `owner`             | it is rebuilt from other files, or from the peers             |
+| `shards`, `users`, `archivers`, `owner`, `standby`  | it is rebuilt from other files, or from the peers             |
 | `forked`, `refounded`                               | it counts as long as it exists; the operator may delete it    |
 """
 
@@ -52,4 +52,4 @@ def _stored_twice(directory: Path) -> list[Path]:
 
 def _disposable(directory: Path) -> list[Path]:
     owners = [path for path in sorted(directory.glob(f"shard-*/{stamps.NAME}")) if not path.parent.suffix]
-    return [directory / "journal" / "archivers", *owners]
+    return [directory / "journal" / "archivers", directory / "journal" / "standby", *owners]

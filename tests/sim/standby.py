@@ -7,12 +7,15 @@ from functools import cache, partial
 from typing import Any
 
 import hiredis
+import pytest
 
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import Archive
 from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
+from respkv.admin.backup.tail import POLL_S
 from respkv.admin.overview import NodeStatus
 from respkv.admin.standby.follower import ArchiveFollower
+from respkv.admin.standby.nodes import StandbyNodes
 from respkv.admin.standby.position import StandbyPosition
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.keyspace import rdb
@@ -24,6 +27,13 @@ from tests.support.memory_destination import MemoryDestination
 
 Step = Sequence[str] | Callable[[Sim], object]
 EXEC = hiredis.pack_command(("EXEC",))
+
+
+@pytest.fixture
+def unprotected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets a test change the standby, as a loss of data would, or a client of Redis."""
+    monkeypatch.setattr(StandbyNodes, "protection_of", lambda *_: None)
+    monkeypatch.setattr(StandbyNodes, "unprotected", lambda _: "")
 
 
 class Recording:
@@ -82,6 +92,7 @@ class Standby:
             assert world.now < deadline, "the follower does not end"
             if seconds:
                 self.sim.run(seconds)
+            if seconds >= POLL_S:
                 self.on_wait()
                 self.destination.objects = dict(self.stages.pop(0)) if self.stages else self.destination.objects
 

@@ -28,6 +28,7 @@ from respkv.admin.overview import NodeStatus
 from respkv.admin.standby.check import StandbyCheck
 from respkv.admin.standby.connection import (
     CONSENT_REMEDY,
+    PROMOTION,
     Displaced,
     Packed,
     PartlyApplied,
@@ -53,6 +54,8 @@ _GAP_REMEDY: Final = (
 _HEARTBEAT_S: Final = 1.0  # the position is written at least this often, to keep a second archive follower away
 _SILENCE_S: Final = 5.0
 _RETRY_S: Final = 1.0
+_PROTECTION_POLL_S: Final = 0.02
+_PROTECTION_S: Final = 20.0
 _STOP_S: Final = 20.0
 _PROGRESS_EVERY_S: Final = 10.0
 
@@ -164,6 +167,8 @@ class ArchiveFollower:
         return found
 
     def _first_position(self, own_id: str) -> StandbyPosition:
+        if self._standby.is_promoted:
+            raise StandbyError(PROMOTION)
         if self._resyncs and not self._standby.has_resync_consent:
             raise StandbyError(
                 f"the target is not a standby or has been promoted, as it lacks the key {POSITION_KEY.decode()}; "
@@ -201,6 +206,7 @@ class ArchiveFollower:
             indexes_to_drop(self._standby, self._scope)  # fails before anything is changed
         self._standby.is_checked = False
         self._commit([], replace(self._position, state="following", problem="", is_resyncing=self._resyncs))
+        self._wait_for_protection()
         copies = self._resyncs or not self._position.time_us
         log.info("standby_copying" if copies else "standby_resuming", time=format_time(point.time_us))
         if self._difference and not copies:
@@ -224,6 +230,15 @@ class ArchiveFollower:
             self._check_if_due()
             self._send_updates(tail, Moments(replay.states))
             self._stop()
+
+    def _wait_for_protection(self) -> None:
+        """No check compares values, so none would notice a client's write to a key that has been copied."""
+        deadline = self._clock.now() + _PROTECTION_S
+        while node := self._nodes.unprotected():
+            if self._clock.now() >= deadline:
+                raise StandbyError(f"node {node} of the target does not refuse writes; check `respkv status` there")
+            self._beat()
+            self._pause(_PROTECTION_POLL_S)
 
     def _open_archive(self) -> tuple[Point, Tail]:
         """Returns the point at which to build the mirror, and the log from there on."""
@@ -369,7 +384,8 @@ class ArchiveFollower:
             self._pause(0)
 
     def _commit(self, writes: list[Packed], position: StandbyPosition) -> bool:
-        position = replace(position, difference=self._difference)
+        protection = self._nodes.protection_of(self._scope) or position.protection  # a failure may precede any check
+        position = replace(position, difference=self._difference, protection=protection)
         has_replies = self._standby.commit(writes, position)
         if self._difference and not self._position.difference:  # only now is it clear that the position was current
             log.error("standby_differs", problem=self._difference)

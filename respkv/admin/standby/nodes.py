@@ -1,9 +1,11 @@
-"""Reads the settings, eviction counters and clocks of a standby's nodes from INFO."""
+"""Reads the settings, eviction counters, clocks and protection of a standby's nodes from INFO."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from respkv.acl.standby import Protection
+from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.client import parse_info
 from respkv.admin.overview import NodeStatus
 from respkv.admin.standby.connection import StandbyConnection
@@ -23,6 +25,7 @@ class StandbyNodes:
         self._evicted: dict[str, int] = {}  # by run id
         self._offsets_s: dict[str, float] = {}  # of each node's clock from the local monotonic one
         self._connected_offset_s = 0.0
+        self._history: str | None = None  # Redis has none
 
     def now_ms(self) -> int:
         """Returns the time at the connected node. Like `latest_ms`, it needs an earlier `check`."""
@@ -31,6 +34,19 @@ class StandbyNodes:
     def latest_ms(self) -> int:
         """Returns the time by the standby's fastest clock."""
         return int((self._clock.now() + max(self._offsets_s.values())) * 1000)
+
+    def protection_of(self, scope: RestoreScope) -> Protection | None:
+        """Returns the protection for the position, unless the standby is Redis. It needs an earlier `check`."""
+        if self._history is None:
+            return None
+        return Protection(self._history, scope.database, scope.pattern, scope.with_functions, scope.with_indexes)
+
+    def unprotected(self) -> str:
+        """Returns a node that does not refuse writes yet. It returns "" also if any server is unable to."""
+        infos = [node.info for node in self._read(with_peers=True)]
+        if not all("standby_read_only" in info for info in infos):
+            return ""
+        return next((info["node"] for info in infos if (info["ready"], info["standby_read_only"]) == ("1", "0")), "")
 
     def read_clock(self) -> None:
         self._read(with_peers=False)
@@ -59,4 +75,5 @@ class StandbyNodes:
             time_us = int(node.info.get("server_time_usec", self._clock.unix_us()))
             self._offsets_s[node.info.get("node", "")] = time_us / 1e6 - self._clock.now()
         self._connected_offset_s = self._offsets_s[nodes[-1].info.get("node", "")]
+        self._history = nodes[-1].info.get("history_id")
         return nodes

@@ -10,7 +10,8 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
+from respkv.acl.standby import POSITION_KEY, Protection
+from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.backup.times import format_time
 
 RESYNC_CONSENT: Final = b"resync"
@@ -33,6 +34,7 @@ class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
         is_checked: see `StandbyConnection`.
         is_resyncing: a resynchronization has begun, and the next archive follower must complete it.
         ahead_ms: by shard, the most that its time has been ahead since the last copy began, unless that is 0.
+        protection: makes a respkv standby refuse other writers. Releases up to 0.9.0 ignore and omit it.
         nonce: makes each stored position unique, so that its writer can tell whether its transaction was applied.
     """
 
@@ -50,6 +52,7 @@ class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
     timeline: int
     scope: RestoreScope
     ahead_ms: dict[int, int] = {}
+    protection: Protection | None = None
     nonce: str = ""
 
     @property

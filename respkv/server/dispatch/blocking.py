@@ -24,7 +24,6 @@ from respkv.commands.core.table import spec_keys
 from respkv.commands.waiting import Wait
 from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import NULL_ARRAY, Reply, RespError
-from respkv.server.auth.access import Access
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import Call
@@ -125,8 +124,9 @@ def route_restore(router: SlotRouter, gate: Gate, command: list[bytes]) -> None:
 class BlockedCall:
     """A client's blocking command: the `BlockedCommand` in `Connection.blocked` until it is answered.
 
-    `arrived_ms` is a Unix time, `wait` holds its timeout, and `access` checks ACL permissions. `submit` sends it to
-    the owners of its keys. `route` returns such a function after they have changed, or raises RespError.
+    `arrived_ms` is a Unix time, `wait` holds its timeout, and `check` raises RespError if the client may not run it.
+    `submit` sends it to the owners of its keys. `route` returns such a function after they have changed, or raises
+    RespError.
     """
 
     def __init__(
@@ -134,7 +134,7 @@ class BlockedCall:
         call: Call,
         arrived_ms: int,
         wait: Wait,
-        access: Access,
+        check: Callable[[Call], None],
         gate: Gate,
         hooks: Hooks,
         submit: Submit,
@@ -144,7 +144,7 @@ class BlockedCall:
         self.sequence = next(_sequence)
         self.is_overtaken = False
         self._call = call
-        self._access = access
+        self._check = check
         self._gate = gate
         self._hooks = hooks
         self._route = route
@@ -167,10 +167,9 @@ class BlockedCall:
             self._timer = loop.call_later(_aligned(wait.timeout_s, loop.time()), self._unblock)
 
     def check_permissions(self) -> None:
-        """Ends the wait with NOPERM if the client's user may not run the command any more."""
-        call = self._call
+        """Ends the wait with NOPERM or READONLY if the client may not run the command any more."""
         try:
-            self._access.check(call.connection, call.spec, call.args)
+            self._check(self._call)
         except RespError as denial:
             self._give_up(denial.with_traceback(None))
 

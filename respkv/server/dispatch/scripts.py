@@ -22,6 +22,7 @@ from respkv.server.dispatch.strict import needs_cluster_support
 from respkv.server.events.follow_ups import Done, FollowUp
 from respkv.server.events.monitor import Monitors
 from respkv.server.events.script_messages import ScriptMessages
+from respkv.server.limits.standby import StandbyGuard
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
@@ -59,9 +60,12 @@ class ScriptBridge:
         messages: ScriptMessages,
         debug_flags: DebugFlags,
         handlers: Handlers,
+        standby: StandbyGuard,
     ) -> None:
         self.renamed = renamed
         self.is_sharded = len(router.owning_handles) > 1
+        self.is_standby = False
+        self._standby = standby
         self._shard = shard
         self._router = router
         self._timekeeper = timekeeper
@@ -86,6 +90,9 @@ class ScriptBridge:
         if denial is not None or not spec.routing.derives_keys:
             return denial
         return sort_pattern_error(self._access.users[user], spec, args, database)
+
+    def standby_refusal(self, spec: Spec, args: list[bytes], database: int) -> RespError | None:
+        return self._standby.refusal(spec, args, database)
 
     def prefix_denial(
         self, user: bytes, spec: Spec, args: list[bytes], prefixes: Sequence[bytes], writes: bool

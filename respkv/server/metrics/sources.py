@@ -24,6 +24,7 @@ from respkv.server.host.replicas import LocalReplicas
 from respkv.server.host.reported_version import ReportedVersion
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.pause import Pause
+from respkv.server.limits.standby import StandbyGuard
 from respkv.server.metrics.overload import OverloadMonitor
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.request_latency import RequestLatency
@@ -64,6 +65,7 @@ class MetricSources:
     reported_version: ReportedVersion
     request_latency: RequestLatency
     router: SlotRouter
+    standby: StandbyGuard
     stats: Stats
     tracking: Tracking
     traffic: Traffic

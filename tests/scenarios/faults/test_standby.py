@@ -14,7 +14,7 @@ from respkv.admin.client import ClientError
 from respkv.admin.standby import follower, mirror
 from respkv.admin.standby.position import StandbyError
 from tests.sim.cluster import Sim
-from tests.sim.standby import EXEC, Recording, Standby
+from tests.sim.standby import EXEC, Recording, Standby, unprotected  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +64,7 @@ def test_a_fault_at_any_transaction_and_a_second_one_change_nothing(standby, mon
         monkeypatch.setattr(follower, "PART", follower.PART._replace(commands=3))
     for first in range(12 if is_split else 7):  # noqa: B007
         standby, transactions, late = Standby(standby.sim, standby.recording), count(), []
-        standby.call.pipeline("FLUSHALL", "FUNCTION FLUSH")
+        standby.call.pipeline("DEL respkv:standby", "FLUSHALL", "FUNCTION FLUSH")
         standby.intercept = intercept
         monkeypatch.setattr(mirror, "UPDATE_KEYS", 1000)
         for _ in range(5 if error is SystemExit else 1):
@@ -103,6 +103,7 @@ def test_another_selection_follower_or_archive_is_refused(standby):
 
 
 @pytest.mark.parametrize(("key", "problem"), [("saved", "has lost its last writes"), ("none", "no longer a standby")])
+@pytest.mark.usefixtures("unprotected")
 def test_a_position_that_is_rolled_back_or_deleted_ends_the_follower(standby, key, problem):
     def change():
         if len(standby.stages) == 2:
@@ -203,6 +204,7 @@ def test_a_flush_deletes_only_selected_keys(flush):
     with Sim(nodes=1, shards=2) as sim:
         for scope in ({}, {"database": 1}, {"database": 0}, {"pattern": b"k*"}):
             standby, database = Standby(sim, recording), 1 - scope.get("database", 1)
+            standby.call("DEL respkv:standby")
             standby.call.pipeline("FLUSHALL", f"SELECT {database}", *["SET own 1"] * bool(scope), "SELECT 0")
             standby.follow(**scope)
             state = recording.state_at(recording.period.until_us)
@@ -231,6 +233,7 @@ def test_definitions_follow_the_source():
         assert [*found, str(standby.call.pipeline(*queries))] == replies
 
 
+@pytest.mark.usefixtures("unprotected")
 def test_a_rejected_definition_stops_it_even_if_the_reply_is_lost(standby):
     def lose_reply(link, data):
         if b"LOAD" in data and faults:
@@ -247,6 +250,7 @@ def test_a_rejected_definition_stops_it_even_if_the_reply_is_lost(standby):
     standby.assert_current()
 
 
+@pytest.mark.usefixtures("unprotected")
 def test_an_edit_of_a_long_string_that_may_have_failed_unseen_is_repaired():
     def lose_reply(link, data):
         if b"SETRANGE" in data:
