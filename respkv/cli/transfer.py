@@ -95,7 +95,7 @@ class Import:
             copy_file(
                 file, self.target, on_progress, self.unsupported, replaces=self.replaces, tally=self.tally,
                 keeps_existing=self.keeps_existing, only_database=self.only_database,
-                admit=following.admit if following else lambda _item: True,
+                admit=following.admit if following else None,
                 on_unsupported_value=following.skip if following else lambda _key: None,
                 on_foreign_indexes=on_foreign_indexes, tunables=self.tunables,
             )  # fmt: skip
@@ -223,7 +223,7 @@ def _import_server(address: Address, job: Import, *, once: bool) -> None:
             with Client(address) as client:
                 client.call("INFO", "replication")  # without this permission, fail now rather than after the copy
         try:
-            first = _replicate(addresses[0], job.tunables)
+            first = _replicate(addresses[0], job.tunables, follows=follows)
         except ReplicationRefused as refusal:
             _import_by_scan(addresses, job, refusal)
         else:
@@ -251,9 +251,9 @@ def _release(version: str) -> tuple[int, ...]:
     return tuple(map(int, match.groups())) if match else ()
 
 
-def _replicate(address: Address, tunables: Tunables) -> Replication:
+def _replicate(address: Address, tunables: Tunables, *, follows: bool) -> Replication:
     with progress(f"waiting for {address}"):
-        return Replication(address, tunables)
+        return Replication(address, tunables, follows=follows)
 
 
 def _import_by_scan(addresses: Sequence[Address], job: Import, refusal: ReplicationRefused) -> None:
@@ -288,7 +288,8 @@ def _import_as_replica(
         closing.enter_context(following)
         replications: list[Replication] = []
         for each in addresses:
-            replications.append(replication := _replicate(each, job.tunables) if replications else first)
+            replication = _replicate(each, job.tunables, follows=follows) if replications else first
+            replications.append(replication)
             closing.callback(replication.close)
             following.add_master(replication)
             _copy_snapshot(replication, job, following if follows else None)
@@ -404,10 +405,14 @@ def _catch_up(following: Following, replications: list[Replication]) -> None:
     ):
         if not following.advance():
             time.sleep(_IDLE_S)
-        if not following.copy_error:
+        if not (problem := following.copy_error or _objection(replications)):
             copied_at = time.monotonic()
         elif time.monotonic() - copied_at > _COPY_TIMEOUT_S:
-            raise CannotContinue(following.copy_error)
+            raise CannotContinue(problem)
+
+
+def _objection(replications: list[Replication]) -> str:
+    return next((each.objection for each in replications if each.objection), "")
 
 
 def _describe_progress(following: Following) -> str:
@@ -426,6 +431,8 @@ def _describe_lag(following: Following, replications: list[Replication], masters
         return printable(error)
     if following.stale_count:
         return f"{counted(following.stale_count, 'key')} missing: {following.copy_error}"
+    if objection := _objection(replications):
+        return f"paused with {human_bytes(missing)} missing: {objection}"
     return f"{human_bytes(missing)} missing" if missing else "nothing is missing"
 
 

@@ -87,6 +87,7 @@ def replication_streams(rng: Random) -> None:
         ExitStack() as files,  # the import leaves its temporary files open until the process ends
         mock.patch("tempfile.TemporaryFile", side_effect=lambda: files.enter_context(temporary_file())),
         mock.patch("respkv.admin.client.connect", side_effect=map(ScriptedSocket, links)),
+        mock.patch("respkv.admin.transfer.live.presence.Presence.objection", return_value=""),
         suppress(ClientError, FileError),
     ):
         source = Replication(Address("source.invalid", 0), Tunables(import_retry_s=0))

@@ -85,6 +85,7 @@ def redis_mock(rdb: bytes | None, *rule: str) -> Iterator[str]:
         b"INFO": b"+db0:keys=0\r\n",
         b"PSYNC": b"+FULLRESYNC %b 0\r\n$%d\r\n%b" % (b"a" * 40, len(rdb), rdb) if rdb else b"-NOPERM no\r\n",
         b"REPLCONF ACK": b"",
+        b"REPLCONF version": b"-ERR Unrecognized REPLCONF option\r\n",
         b"FUNCTION": b"-ERR unknown command\r\n",
         b"SCAN": encoded(["0", []]),
         b"FT._LIST": encoded(["shop", "old", "odd", "secret"]),

@@ -27,6 +27,7 @@ _DROPPED: Final = frozenset(
         b"TRIMSLOTS",  # removes keys that another master has taken over (Redis 8.4)
     )
 )
+_SLOT_MOVES: Final = (b"SETSLOT", b"SYNCSLOTS")  # the keys that move have commands of their own
 _SEARCH_NAMES: Final = {
     b"FT._CREATEIFNX": b"FT.CREATE",
     b"FT._ALTERIFNX": b"FT.ALTER",
@@ -46,7 +47,7 @@ A master replicates a trim with its exact result, so a replica ignores LIMIT.
 def for_client(command: list[bytes]) -> list[bytes] | None:
     """Returns the client form of a replicated command, its name in upper case; None if it changes no data."""
     name = command[0].upper()
-    if name in _DROPPED or (name == b"CLUSTER" and command[1].upper() == b"SYNCSLOTS"):
+    if name in _DROPPED or (name == b"CLUSTER" and command[1].upper() in _SLOT_MOVES):
         return None
     if name in (b"XADD", b"XTRIM"):
         return [name, command[1], *_stream_arguments(command[2:])]

@@ -2,6 +2,9 @@
 
 Both are buffered in temporary files, because a master drops a replica that reads too slowly. After a broken link the
 stream is resumed by a partial resynchronization.
+
+An import cannot take over from its source, so it acknowledges no write. The source therefore never counts it for WAIT,
+and never chooses it in a FAILOVER. `respkv.admin.transfer.live.presence` covers what depends on the link alone.
 """
 
 from __future__ import annotations
@@ -11,13 +14,14 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import IO, Any, Final, NamedTuple
 
 import hiredis
 
-from respkv.admin.client import READ_BYTES, Address, Client, ClientError, parse_info
+from respkv.admin.client import READ_BYTES, Address, Client, ClientError, is_transient, parse_info
 from respkv.admin.transfer.files import stream_database
+from respkv.admin.transfer.live.presence import Presence
 from respkv.admin.transfer.live.protocol import (
     LINE_BYTES_MAX,
     MARK_BYTES,
@@ -37,6 +41,8 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 TIMEOUT_S: Final = 60.0
 _ACK_EVERY_S: Final = 1.0
 _VERSION: Final = "9.1.0"  # the Valkey version whose RDB files can be read
+_PASSIVE_VERSION: Final = "7.2.0"  # in a slot move, Valkey waits for the acknowledgements of all later versions
+_ACKED_OFFSET: Final = 1  # no command ends here; 0 would be the offset of a master that has replicated nothing yet
 _TRUNCATE_BYTES: Final = 64 << 20  # consumed bytes after which the stream's file is truncated
 _TRANSACTION_BYTES_MAX: Final = 1 << 20  # a larger transaction is split, to stay within the limits of the target
 _BACKLOG_OVERRUN: Final = "the link broke and the source's backlog no longer has the missed writes (repl-backlog-size)"
@@ -110,13 +116,17 @@ class _Link(Client):
         Raises ClientError.
         """
         self.call("REPLCONF", "capa", "eof", "capa", "psync2")
+        is_valkey = False
         with suppress(ClientError):  # only Valkey knows this option
-            self.call("REPLCONF", "version", _VERSION)
+            is_valkey = bool(self.call("REPLCONF", "version", _VERSION))
         self.send_command("PSYNC", replication, b"%d" % offset)
         answer = self.line()
         if answer[:1] == b"-":
             text = answer[1:].decode(errors="replace")
             raise ClientError(text, text.partition(" ")[0])
+        if is_valkey:
+            # The snapshot's format is chosen by now. GETACK suppresses the reply, for which a master drops a replica.
+            self.send_command("REPLCONF", "version", _PASSIVE_VERSION, "GETACK", "*")
         return parse_resync(answer)
 
     def send_command(self, *command: Any) -> None:
@@ -127,16 +137,20 @@ class _Link(Client):
 class Replication:
     """Replicates the server at `address`. `snapshot` is its RDB file, and `transactions` yields later writes.
 
+    Without `follows`, it disconnects as soon as it has the snapshot.
+
     Raises:
         ReplicationRefused: the server does not accept replicas.
         ClientError: the server is unreachable or not ready.
         OSError: the temporary directory is full.
     """
 
-    def __init__(self, address: Address, tunables: Tunables = DEFAULT_TUNABLES) -> None:
+    def __init__(self, address: Address, tunables: Tunables = DEFAULT_TUNABLES, *, follows: bool = True) -> None:
         self.address = address
         self._retry_s = tunables.import_retry_s
         self.failure: ClientError | None = None  # why the stream has ended permanently
+        self.objection = ""  # why the link stays closed for now
+        self._presence = Presence(address)
         self._link = _Link(address)
         try:
             self.id, offset = self._link.begin(b"?", -1)
@@ -145,6 +159,9 @@ class Replication:
             raise ReplicationRefused(str(error), error.code) if error.code in ("ERR", "NOPERM") else error from None
         if offset is None:
             raise BadReplication("no snapshot", b"+CONTINUE")
+        if follows and (objection := self._presence.objection(offset, is_connected=True)):
+            raise ClientError(objection, "ERR")
+        self._presence.close()  # the source may drop a connection that is idle during the snapshot
         self._offset = offset
         self.consumed_offset = self._offset  # the offset up to which `transactions` has read the stream
         self.snapshot: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - outlives this call
@@ -162,7 +179,10 @@ class Replication:
         self._lock = threading.Lock()  # guards the stream's file and its offsets
         self._received = 0
         self._has_ended = False
-        threading.Thread(target=self._follow, daemon=True).start()
+        if follows:
+            threading.Thread(target=self._follow, daemon=True).start()
+        else:
+            self.close()
 
     def _receive_snapshot(self) -> None:
         header = parse_snapshot_header(self._link.line())
@@ -183,17 +203,25 @@ class Replication:
         self.snapshot.flush()
 
     def _follow(self) -> None:
-        """Runs in a thread: appends the stream to its temporary file and acknowledges the received offset.
+        """Runs in a thread until the stream has ended."""
+        with closing(self._presence):
+            self._receive_stream()
 
-        The ACK is repeated, because a master that is still busy with the snapshot misses it and sends nothing until it
-        gets one.
+    def _receive_stream(self) -> None:
+        """Appends the stream to its temporary file.
+
+        A master sends nothing after the snapshot until it gets an ACK, and drops a replica that stops sending them.
         """
         acked_at, received_at = 0.0, time.monotonic()
         while not self._has_ended:
             try:
                 if time.monotonic() - acked_at >= _ACK_EVERY_S:
                     acked_at = time.monotonic()
-                    self._link.send_command("REPLCONF", "ACK", b"%d" % self._received_offset())
+                    self._link.send_command("REPLCONF", "ACK", _ACKED_OFFSET)
+                    if not self._may_replicate(is_connected=True):
+                        self._reconnect()
+                        received_at = time.monotonic()
+                        continue
                 data = self._link.poll(_ACK_EVERY_S)
                 if not data and time.monotonic() - received_at >= TIMEOUT_S:
                     raise ClientError("no answer")
@@ -214,16 +242,26 @@ class Replication:
                     return
                 self._received += len(data)
 
+    def _may_replicate(self, *, is_connected: bool) -> bool:
+        """Updates `objection`, and returns whether the link may be open. An unavailable source changes nothing."""
+        try:
+            self.objection = self._presence.objection(self._received_offset(), is_connected=is_connected)
+        except ClientError as error:
+            if is_connected and not is_transient(error):
+                self._fail(error)
+        return not self.objection and not self._has_ended
+
     def _received_offset(self) -> int:
         """Returns the source's replication offset up to which the stream has been received."""
         with self._lock:
             return self._offset + self._received
 
     def _fail(self, error: ClientError) -> None:
-        self.failure, self._has_ended = error, True
+        self.failure = error
+        self.close()
 
     def _reconnect(self) -> None:
-        """Resumes the stream as soon as the source is reachable.
+        """Resumes the stream as soon as the source is reachable, and there is no `objection`.
 
         The first attempt is immediate, because a busy source soon overwrites its backlog.
         """
@@ -232,6 +270,8 @@ class Replication:
             self._link.close()
             time.sleep(wait_s)
             wait_s = self._retry_s
+            if self.objection and not self._may_replicate(is_connected=False):
+                continue
             try:
                 self._link = _Link(self.address)
                 resync = self._link.begin(self.id, self._received_offset() + 1)

@@ -16,6 +16,7 @@ class Tally:
         copied: the keys that were written.
         kept, kept_libraries: the keys and function libraries that were left out because the target has their names.
         kept_declarations: the same for search indexes and aliases.
+        arriving: the keys that were left out because their slots still belonged to another master.
         unconfirmed: the keys that were submitted, but have no reply yet.
         doubtful: the copied keys that existed when they were sent again after a failure. The first attempt may have
             written them, or the target had them before.
@@ -28,6 +29,7 @@ class Tally:
     kept: int = 0
     kept_libraries: int = 0
     kept_declarations: int = 0
+    arriving: int = 0
     unconfirmed: int = 0
     doubtful: int = 0
     followed: int = 0
@@ -45,6 +47,8 @@ class Tally:
             )
         if self.kept_declarations:
             parts.append(f"{counted(self.kept_declarations, 'existing search index name')} kept")
+        if self.arriving:
+            parts.append(f"{counted(self.arriving, 'key')} of another master's slots left out")
         return ", ".join(parts)
 
     def describe_written(self) -> str:
