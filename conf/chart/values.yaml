@@ -69,8 +69,8 @@ backup:
   existingSecret: ""  # a Secret with the AWS_* variables
   existingClaim: ""  # a PersistentVolumeClaim to mount at /backup
   serviceAccountName: ""
-  retention: 7d  # like baseEvery, in s, m, h, d or w, such as 36h or 1d12h
-  baseEvery: 1d
+  retention: ""  # such as 30d; empty keeps that of the archive, which is 7d for a new one
+  baseEvery: 1d  # like retention, in s, m, h, d or w, such as 36h or 1d12h
   resources:  # its memory does not grow with the data, but that of a restore in its pod does
     requests: {cpu: 250m}
     limits: {memory: 512Mi}

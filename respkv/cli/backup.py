@@ -34,10 +34,10 @@ def destination_of(text: str, *, creates: bool = False) -> Destination:
         return open_destination(text, creates=creates)
 
 
-def schedule_of(retention: str, base_every: str, interval: str, *, shortens_now: bool = False) -> Schedule:
+def schedule_of(retention: str | None, base_every: str, interval: str, *, shortens_now: bool = False) -> Schedule:
     """Parses the flags of `respkv backup run`. Raises ConfigError."""
     return Schedule(
-        retention_s=_seconds("--retention", retention, "1s", "36500d"),
+        retention_s=None if retention is None else _seconds("--retention", retention, "1s", "36500d"),
         base_every_s=_seconds("--base-every", base_every, "1s", "36500d"),
         interval_s=_seconds("--interval", interval, "10ms", "1m"),
         shortens_now=shortens_now,

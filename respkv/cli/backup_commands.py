@@ -135,7 +135,9 @@ def _run(
     /,
     *,
     url: Url = DEFAULT_URL,
-    retention: Annotated[str, Parameter(help="How long the past stays restorable.")] = "7d",
+    retention: Annotated[
+        str | None, Parameter(help="How long the past stays restorable. [default: the archive's, or 7d for a new one]")
+    ] = None,
     shorten_now: Annotated[
         bool, Parameter(help="Apply a --retention that is shorter than before at once, not after a day.")
     ] = False,

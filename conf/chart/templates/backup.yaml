@@ -32,7 +32,9 @@ spec:
             - run
             - {{ quote $backup.destination }}  # or a directory on a volume that you mount
             - --url={{ ternary "rediss" "redis" .Values.tls.enabled }}://{{ $name }}:6379  # any ready node, which names the others
-            - --retention={{ $backup.retention }}
+            {{- with $backup.retention }}
+            - --retention={{ . }}
+            {{- end }}
             - --base-every={{ $backup.baseEvery }}
             - --log-format=json
           env:

@@ -113,7 +113,7 @@ class Archiver:
         while (retention := run.head and run.head.header.retention) is None:
             run.sleep(POLL_S)
         upkeep = Upkeep(run.archive, retention, base_every_us=int(1e6 * schedule.base_every_s))
-        interval_s = min(_UPKEEP_INTERVAL_S, schedule.base_every_s / 2, schedule.retention_s / 2)
+        interval_s = min(_UPKEEP_INTERVAL_S, schedule.base_every_s / 2, retention.period_us / 2e6)
         timeline, next_at, backoff_s = 0, 0.0, RETRY_S
         while True:
             run.sleep(POLL_S)

@@ -22,14 +22,17 @@ from respkv.admin.backup.bases import Head
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.nodes import LogReader, Members, OtherHistory
 from respkv.admin.backup.objects import Archive, ArchiveError, BadObject, Cursor, LogHeader, Retention
+from respkv.admin.backup.run import Schedule
 from respkv.admin.backup.sequencer import Gap, begins_at
 from respkv.admin.backup.timelines import Timeline, read_timelines, wait_for_growth
+from respkv.admin.backup.upkeep import next_retention
 from respkv.admin.client import ClientError
 from respkv.fileio.checksum import crc32
 from respkv.system.clock import SYSTEM_CLOCK
 
 log = structlog.get_logger()
 
+_DEFAULT_RETENTION_US: Final = 7 * 86400 * 10**6
 _UPKEEP_DELAY_US: Final = 600 * 10**6  # how late an archiver may delete or renew a base copy
 
 
@@ -50,13 +53,20 @@ class Claim:
     """
 
     def __init__(
-        self, archive: Archive, members: Members, reader: LogReader, start: LogHeader, histories: tuple[str, ...]
+        self,
+        archive: Archive,
+        members: Members,
+        reader: LogReader,
+        start: LogHeader,
+        histories: tuple[str, ...],
+        schedule: Schedule,
     ) -> None:
         self._archive = archive
         self._members = members
         self._reader = reader
         self._start = start
         self._histories = histories
+        self._schedule = schedule
         self._gap_reason = ""
         self._listing = Listing.of(archive)
         self._timelines = read_timelines(archive, self._listing)
@@ -96,7 +106,7 @@ class Claim:
     def _new_timeline(self, continued: list[Timeline]) -> Head:
         continues = {number: last for each in continued for number, last in each.continues.items()}
         continues |= {each.number: each.last.last for each in continued}
-        retention = self._retention_of(continued[0]) if continued else None
+        retention = self._retention_after(continued[0] if continued else None)
         return self._first_head(self._listing.last_timeline + 1, continues, retention)
 
     def _first_head(self, number: int, continues: dict[int, int], retention: Retention | None) -> Head:
@@ -147,17 +157,31 @@ class Claim:
         if timeline.header.history == self._start.history and not is_cut_short and not is_continued:
             with suppress(BadObject):
                 header = self._archive.read_log(last.name)[0]
-                retention = self._retention_of(timeline)
+                retention = self._retention_after(timeline)
                 return Head(number, last.last, replace(header, continues=timeline.continues, retention=retention))
         return None
 
-    def _retention_of(self, timeline: Timeline) -> Retention | None:
-        """Returns the retention of a timeline, or for version 0.3.0, which does not record it, a lower bound.
+    def _retention_after(self, timeline: Timeline | None) -> Retention:
+        """Returns the retention of an archiver that resumes or continues `timeline`, or none of the timelines."""
+        previous = None if timeline is None else timeline.header.retention or self._inferred_retention(timeline)
+        if (period_s := self._schedule.retention_s) is not None:
+            period_us = int(1e6 * period_s)
+        else:  # after a move to other addresses, for example, no timeline is continued
+            timelines = [timeline] if timeline else self._timelines.values()
+            period_us = max(map(self._period_us_of, timelines), default=_DEFAULT_RETENTION_US)
+        previous = None if self._schedule.shortens_now else previous
+        return next_retention(previous, period_us, SYSTEM_CLOCK.unix_us())
+
+    def _period_us_of(self, timeline: Timeline) -> int:
+        if (recorded := timeline.header.retention) is not None:
+            return recorded.period_us
+        return max(_DEFAULT_RETENTION_US, self._inferred_retention(timeline).period_us)
+
+    def _inferred_retention(self, timeline: Timeline) -> Retention:
+        """Returns a lower bound of the retention of version 0.3.0, which does not record it.
 
         That version would have deleted the oldest base copy had the next been old enough, and renewed an only one.
         """
-        if timeline.header.retention is not None:
-            return timeline.header.retention
         numbers = {timeline.number, *timeline.continues}
         oldest = [each for each in self._listing.bases if each.is_finished and each.timeline in numbers][:2]
         for folder in oldest[-1:]:
@@ -165,4 +189,4 @@ class Claim:
                 now_us = min(timeline.header.until_us, SYSTEM_CLOCK.unix_us())
                 age_us = now_us - folder.read_index(self._archive).from_us
                 return Retention(max(0, age_us - _UPKEEP_DELAY_US))
-        return None
+        return Retention(0)

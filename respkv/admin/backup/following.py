@@ -17,7 +17,6 @@ from respkv.admin.backup.objects import log_name
 from respkv.admin.backup.run import POLL_S, RETRY_S, Run
 from respkv.admin.backup.sequencer import Gap, Sequencer, first_header
 from respkv.admin.backup.times import format_duration
-from respkv.admin.backup.upkeep import next_retention
 from respkv.admin.client import ClientError
 from respkv.shard.protocol.backup import SnapshotInfo
 from respkv.system.clock import SYSTEM_CLOCK
@@ -73,27 +72,24 @@ class TimelineWriter:
         self._report()
 
         def claim() -> Head:
-            attempt = Claim(run.archive, run.members, reader, start, run.histories)
+            attempt = Claim(run.archive, run.members, reader, start, run.histories, run.schedule)
             if written is not None:
                 return attempt.after(written, has_gap=has_gap)
-            return self._with_retention(attempt.take_over(run.sleep))
+            return attempt.take_over(run.sleep)
 
         head = run.retrying("claim", claim)
+        retention = head.header.retention
+        assert retention is not None
+        run.note_shortening(retention)
         log.info(
             "backup_resumed" if head.number else "backup_timeline_begun",
             destination=str(run.archive.destination),
             timeline=head.timeline,
-            retention=format_duration(int(1e6 * run.schedule.retention_s)),
+            retention=format_duration(retention.period_us),
         )
         if head.number:
             run.head = head  # upkeep can then make room in a full destination
         return head
-
-    def _with_retention(self, head: Head) -> Head:
-        previous = None if self._run.schedule.shortens_now else head.header.retention
-        retention = next_retention(previous, int(1e6 * self._run.schedule.retention_s), SYSTEM_CLOCK.unix_us())
-        self._run.note_shortening(retention)
-        return head._replace(header=replace(head.header, retention=retention))
 
     def _describe_cut(self) -> dict[int, SnapshotInfo]:
         run = self._run
