@@ -72,6 +72,8 @@ class Request:
             raise ConfigError("--after", f"is a cursor of timeline {cursor.timeline}")
         if since_us is not None and since_us >= until_us:
             raise ConfigError("--since", "must be before --until")
+        if since_us is not None and since_us > now_us and not follows:
+            raise ConfigError("--since", "is in the future; add --follow to wait for it")
         return cls(since_us, until_us, cursor, timeline, follows, with_progress)
 
 
@@ -80,15 +82,19 @@ def run(destination: str, request: Request, scope: RestoreScope) -> int:
     try:
         catalog, end_us = Catalog(Archive(destination_of(destination))), request.until_us
         if not request.follows:
-            end_us = min(end_us, SYSTEM_CLOCK.unix_us())
-            points.wait_for_time(catalog, end_us, request.timeline)
+            now_us = SYSTEM_CLOCK.unix_us()
+            end_us = now_us if end_us == _NEVER_US else end_us
+            points.wait_for_time(catalog, min(end_us, now_us), request.timeline)
         start = _start_of(catalog, request)
+        if request.follows:  # it may never end
+            _check_start(catalog, request, start)
         feed = Feed(catalog, start, request.after, scope, warn, is_timeline_chosen=request.timeline is not None)
         try:
             _print_feed(feed, request, end_us)
         except Discontinued as error:
             catalog.refresh()
             raise NotRestorable(f"{error}; {_GAP_REMEDY}", catalog.periods()) from None
+        _check_start(catalog, request, start)
     except FAILURES as error:
         return failed_with_periods(error)
     return 0
@@ -111,9 +117,16 @@ def _start_of(catalog: Catalog, request: Request) -> Point:
         if since_us is None and request.until_us <= newest.from_us:
             raise NotRestorable("--until is before the newest restorable period; add --since", periods)
         return points.point_at(catalog, newest.from_us if since_us is None else newest.until_us, newest.timeline)
-    if min(later) > since_us:
-        warn(f"the changes between --since and {format_time(min(later))} are not in the archive")
     return points.point_at(catalog, max(since_us, min(later)), timeline)
+
+
+def _check_start(catalog: Catalog, request: Request, start: Point) -> None:
+    if request.since_us is not None and request.since_us < start.time_us:
+        when = format_time(start.time_us)
+        raise NotRestorable(
+            f"the changes between --since and {when} are not in the archive; to do without them, pass --since '{when}'",
+            catalog.periods(),
+        )
 
 
 def _print_feed(feed: Feed, request: Request, end_us: int) -> None:
@@ -135,14 +148,17 @@ def _print_feed(feed: Feed, request: Request, end_us: int) -> None:
 
 
 def _log_objects(feed: Feed, end_us: int, *, follows: bool) -> Iterator[tuple[LogHeader, list[Block]]]:
-    """Yields the log up to `end_us` or, unless it `follows` it, to its end. Warns if that ends or stalls earlier."""
+    """Yields the log up to `end_us`. If it ends earlier, this raises `ArchiveError`, or waits if it `follows`."""
     until_us, patience_s = 0, _OVERDUE_S
     while until_us < end_us:
         try:
             found = feed.tail.read()
             if found is None and not (follows or feed.tail.has_more()):
-                _warn_of_end(until_us, is_overdue=SYSTEM_CLOCK.unix_us() - until_us > patience_s * 1e6)
-                return
+                is_overdue = SYSTEM_CLOCK.unix_us() - until_us > patience_s * 1e6
+                raise ArchiveError(
+                    f"{_describe_end(until_us, is_overdue=is_overdue)}; add --follow to wait for them, or pass "
+                    f"--until '{format_time(until_us)}'"
+                )
         except DestinationError as error:
             if not follows:
                 raise
@@ -157,14 +173,14 @@ def _log_objects(feed: Feed, end_us: int, *, follows: bool) -> Iterator[tuple[Lo
             if found[0].until_us > until_us:
                 until_us, patience_s = found[0].until_us, _OVERDUE_S + (found[0].heartbeat_us or 0) / 1e6
         if patience_s <= 0:
-            _warn_of_end(until_us, is_overdue=True)
+            warn(_describe_end(until_us, is_overdue=True))
             patience_s = inf
 
 
-def _warn_of_end(until_us: int, *, is_overdue: bool) -> None:
+def _describe_end(until_us: int, *, is_overdue: bool) -> str:
     when = format_with_age(until_us, SYSTEM_CLOCK.unix_us())
-    remedy = "; check that the archiver is running" if is_overdue else ""
-    warn(f"the archive ends at {when}, so later changes are not listed{remedy}")
+    remedy = " (check that the archiver is running)" if is_overdue else ""
+    return f"the archive ends at {when}, so later changes are not listed{remedy}"
 
 
 def _print_progress(cursor: FeedCursor) -> None:

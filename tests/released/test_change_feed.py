@@ -8,12 +8,17 @@ from typing import Any
 
 import pytest
 
+from respkv.admin.backup.directory import DirectoryDestination
+from respkv.admin.backup.times import format_time
 from tests.released.version import CURRENT, VERSIONS, Program, Version
+from tests.support.archiving import periods
 
 
 def changes(program: Program, archive: Path, *flags: str) -> tuple[list[str], list[dict[str, Any]]]:
     """Returns the cursors and the rest of the lines. Two runs may print different cursors for one line."""
-    output = program.python("-m", "respkv", "backup", "changes", str(archive), *flags)
+    (period,) = periods(DirectoryDestination(archive))
+    until = format_time(period.until_us)
+    output = program.python("-m", "respkv", "backup", "changes", str(archive), "--until", until, *flags)
     lines = [json.loads(line) for line in output.splitlines()]
     return [line.pop("cursor") for line in lines], lines
 

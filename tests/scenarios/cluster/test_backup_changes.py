@@ -14,6 +14,7 @@ from respkv import cli
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.objects import Archive, ArchiveError, log_name
+from respkv.admin.backup.times import format_time
 from respkv.cli import backup_changes
 from tests.sim.archiver import SimArchiver, period_of
 from tests.sim.cluster import Sim
@@ -74,6 +75,8 @@ class Command:
 def changes(source, monkeypatch, capsys) -> Command:
     command = Command(source[0], capsys)
     monkeypatch.setattr(backup_changes, "destination_of", lambda _text: command.destination)
+    end_us = period_of(Archive(command.destination)).until_us
+    monkeypatch.setattr(backup_changes, "SYSTEM_CLOCK", Mock(unix_us=lambda: end_us))
     return command
 
 
@@ -97,11 +100,13 @@ def test_a_cursor_resumes_without_a_base_copy(changes):
 def test_since_includes_its_time_and_until_does_not(changes):
     events, lines = changes(), changes.lines
     assert (changes("--since", lines[2]["time"], "--until", lines[4]["time"]), changes.errors) == (events[2:4], "")
-    assert changes("--since", BEFORE) == events
-    assert "are not in the archive" in changes.errors
-    for flag, expected in (("--since", []), ("--until", events)):
-        assert changes(flag, FUTURE) == expected
-        assert "the archive ends at" in changes.errors
+
+
+@pytest.mark.parametrize(("flag", "time"), [("--since", BEFORE), ("--until", FUTURE)])
+def test_a_period_that_the_archive_has_only_in_part_is_listed_and_fails(changes, flag, time):
+    assert changes(flag, time, status=1) == FIRST + MIDDLE + LAST
+    remedy = changes.errors.partition(f"pass {flag} '")[2].partition("'")[0]
+    assert changes(flag, remedy) == FIRST + MIDDLE + LAST
 
 
 @pytest.mark.parametrize(
@@ -113,6 +118,8 @@ def test_since_includes_its_time_and_until_does_not(changes):
         ("--after archive-1-1-0-0 --timeline 2", 2, "is a cursor of timeline 1"),
         (f"--after archive-1-1-0-0 --since {BEFORE}", 2, "cannot be combined"),
         (f"--since {FUTURE} --until {BEFORE}", 2, "must be before --until"),
+        (f"--since {BEFORE} --follow", 1, "are not in the archive"),
+        (f"--since {FUTURE}", 2, "is in the future"),
         (f"--until {BEFORE}", 1, "add --since"),
         ("--timeline 2", 1, "timeline 2 has no restorable period"),
     ],
@@ -134,7 +141,7 @@ def test_the_remedy_for_a_gap_works(changes, source, is_missing):
     start = changes.errors.rpartition("timeline 1: ")[2].partition(" UTC")[0]
     assert (changes("--since", f"{start} UTC"), "are not in the archive" in changes.errors) == (LAST, False)
     if is_missing:
-        assert changes("--since", lines[6]["time"]) == LAST
+        assert changes("--since", lines[6]["time"], status=1) == LAST
         assert "are not in the archive" in changes.errors
 
 
@@ -156,8 +163,6 @@ def test_follow_waits_for_new_objects_and_for_the_destination(changes, source, m
 
 
 def test_an_archive_that_ends_early_is_reported_once(changes, monkeypatch):
-    assert changes("--database", "3", "--until", FUTURE) == changes("--database", "3")
-    assert changes.errors.count("the archive ends at") == 1
     monkeypatch.setattr(backup_changes, "time", Mock(sleep=Mock(side_effect=[*range(1000), ArchiveError("stop")])))
     changes("--follow", status=1)
     assert changes.errors.count("the archive ends at") == 1
@@ -167,8 +172,8 @@ def test_an_archive_that_ends_early_is_reported_once(changes, monkeypatch):
 def test_only_an_overdue_archive_comes_with_a_remedy(changes, monkeypatch, age_s, is_overdue):
     now_us = period_of(Archive(changes.destination)).until_us + age_s * 1_000_000
     monkeypatch.setattr(backup_changes, "SYSTEM_CLOCK", Mock(unix_us=lambda: now_us))
-    for flags in ((), ("--since", FUTURE)):
-        changes(*flags)
+    for flags in ((), ("--since", format_time(now_us - 1))):
+        changes(*flags, status=1)
         assert ("the archive ends at" in changes.errors, "check that" in changes.errors) == (True, is_overdue)
 
 
