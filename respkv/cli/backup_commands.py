@@ -47,7 +47,8 @@ For example:
     respkv backup verify /mnt/backup
 
 The archiver may keep running. The trial needs room in TMPDIR for the data of
-all shards. The exit status is 1 if an object is bad or the trial fails.
+all shards. The exit status is 1 if an object is bad, if the trial fails, or if
+the newest writes in the archive cannot be restored.
 """
 
 CHANGES = """Prints a line of JSON for each key that was written or deleted, and each flush.
@@ -70,8 +71,9 @@ With --progress, a line with the event `progress` has only a cursor and a time.
 It keeps a consumer's cursor from expiring while no change matches.
 
 --since and --until take the times of `respkv restore --at`. The exit status is
-1 at a gap in the archive. Unless it continues after a cursor, the command first
-reads a base copy, which needs room in TMPDIR for the data of all shards.
+1 if the archive lacks a part of the requested period. Unless it continues after
+a cursor, the command first reads a base copy, which needs room in TMPDIR for
+the data of all shards.
 """
 
 FORGET = """Makes all nodes forget the archivers that were stopped for good.
@@ -106,8 +108,12 @@ a time, which can have these forms:
     2030-01-31T14:05:00+01:00, '2030-01-31 13:05:00.250000 UTC'
     1896095100.25, 1896095100250  Unix time in seconds or milliseconds
 
-A target that has keys within --database and --match is refused, unless
---keep-existing or --replace is given. Neither removes the target's other keys.
+--before-flush restores the keys and search indexes that the newest flush has
+deleted, or the flush at the time of --at. Flushes within a second of each other
+count as one.
+
+A target that has keys within the restored databases and --match is refused,
+unless --keep-existing or --replace is given. Neither removes its other keys.
 The restore needs room in TMPDIR for the data of all shards.
 
 With --follow, the target is a standby: a respkv cluster, or a standalone Redis
@@ -172,7 +178,9 @@ def _changes(
     /,
     *,
     since: Annotated[str | None, Parameter(help="The first time. [default: the start of the newest period]")] = None,
-    until: Annotated[str | None, Parameter(help="Stop before this time.")] = None,
+    until: Annotated[
+        str | None, Parameter(help="Stop before this time. [default: now, unless --follow is given]")
+    ] = None,
     after: Annotated[str | None, Parameter(help="Continue after the line with this cursor.")] = None,
     follow: Annotated[bool, Parameter(help="Wait for further changes.")] = False,
     progress: Annotated[bool, Parameter(help="Also print lines that only advance the cursor.")] = False,
@@ -195,7 +203,7 @@ def _forget(*, url: Url = DEFAULT_URL, tls: TlsFlags = NO_TLS) -> int:
 
 
 _URL = f"Any node of the cluster to load. {LIST_HELP} The password can be given in {AUTH_VARIABLE}."
-_FUNCTIONS = "Include the function libraries. [default: unless --database or --match is given]"
+_FUNCTIONS = "Include the function libraries. [default: unless --before-flush, --database or --match is given]"
 
 
 def restore(
@@ -203,7 +211,7 @@ def restore(
     /,
     *,
     at: Annotated[str | None, Parameter(help="The time to restore. [default: the newest]")] = None,
-    before_flush: Annotated[bool, Parameter(help="Restore the state before the newest FLUSHALL or FLUSHDB.")] = False,
+    before_flush: Annotated[bool, Parameter(help="Restore only what a FLUSHALL or FLUSHDB has deleted.")] = False,
     timeline: Timeline = None,
     to: Annotated[str | None, Parameter(help="The RDB file to write. A name that ends in .gz selects gzip.")] = None,
     url: Annotated[str | None, Parameter(help=_URL)] = None,
@@ -240,9 +248,11 @@ def restore(
         return refuse(
             "--follow needs --url, and takes none of --at, --before-flush, --keep-existing, --replace and --users"
         )
+    if before_flush and functions is None:
+        functions = False  # a flush does not delete them
     request = restore.Request(
         destination,
-        restore.time_of(at, before_flush=before_flush),
+        restore.time_of(at),
         before_flush,
         timeline,
         restore.selection_of(database, match, with_functions=functions, with_users=users),

@@ -102,7 +102,7 @@ def _is_restorable(periods: list[Period], timeline: int, flush: Flush) -> bool:
 
 def _describe_flushes(catalog: Catalog, periods: list[Period]) -> Iterator[str]:
     flushes = flushes_of(catalog)
-    yield "flushes (--at with one of these times restores the state just before it):" if flushes else "no flushes"
+    yield "flushes (--before-flush --at with one of these times undoes it):" if flushes else "no flushes"
     if len(flushes) > _FLUSHES_SHOWN:
         yield f"  {len(flushes) - _FLUSHES_SHOWN} earlier, which --json shows"
     has_timelines = len({period.timeline for period in periods}) > 1

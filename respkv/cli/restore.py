@@ -7,12 +7,13 @@ import sys
 import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from respkv.admin.backup import flushes, points
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.fetching import in_temporary_directory
+from respkv.admin.backup.flushes import FlushBurst
 from respkv.admin.backup.objects import Archive, ArchiveError
 from respkv.admin.backup.points import NotRestorable, Point
 from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
@@ -46,7 +47,10 @@ FAILURES: Final = (ArchiveError, ClientError, DestinationError, FileError)
 
 @dataclass(frozen=True)
 class Request:
-    """What to restore from `destination`: the time `at_us`, the point `before_flush`, or else the newest point."""
+    """What to restore from `destination`: the time `at_us`, or else the newest point.
+
+    With `before_flush`, it is what the flush at `at_us`, or else the newest flush, has deleted.
+    """
 
     destination: str
     at_us: int | None
@@ -55,10 +59,16 @@ class Request:
     scope: RestoreScope
 
 
-def time_of(at: str | None, *, before_flush: bool) -> int | None:
+class _Choice(NamedTuple):
+    """The point of a request, and the flushes that it undoes, if any."""
+
+    catalog: Catalog
+    point: Point
+    burst: FlushBurst | None
+
+
+def time_of(at: str | None) -> int | None:
     """Parses --at. Raises ConfigError."""
-    if at is not None and before_flush:
-        raise ConfigError("--at", "cannot be combined with --before-flush")
     with parsing("--at"):
         return None if at is None else parse_time_us(at, SYSTEM_CLOCK.unix_us())
 
@@ -83,9 +93,9 @@ def run_to_file(request: Request, path: Path, *, replaces: bool) -> int:
     if path.exists() and not replaces:
         raise ConfigError("--to", f"{path} already exists; --replace replaces it once the restore is complete")
     try:
-        catalog, point = _choose(request)
+        choice = _choose(request)
         with creating(path, warn, replaces=replaces, is_private=True) as output:
-            contents = _write(Restore(catalog, point, request.scope, warn), SyncedWriter(output))
+            contents = _write(choice, request.scope, SyncedWriter(output))
     except FAILURES as error:
         return failed_with_periods(error)
     say(f"{counted(contents.key_count, 'key')} written to {path}")
@@ -101,18 +111,19 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
         check_target(address, scope, Contents(), allows_existing=True)
         refuse_standby(address, "restore", warn)
         records = RestoreRecords(nodes_of(address), tunables)
-        catalog, point = _choose_or_resume(request, records) if allows_existing else _choose(request)
-        own = _record_of(request, point, replaces=replaces)
+        choice = _choose_or_resume(request, records) if allows_existing else _choose(request)
+        own = _record_of(request, choice.point, replaces=replaces)
         records.check(own, url, allows_existing=allows_existing)
-        check_target(address, scope, Contents(), allows_existing=allows_existing)
+        flushed = choice.burst.databases if choice.burst else None
+        check_target(address, scope, Contents(), allows_existing=allows_existing, databases=flushed)
         with in_temporary_directory():
             file = tempfile.TemporaryFile()  # noqa: SIM115 - closed below
         with file.raw:  # closing `file` would try again to write what a full disk has refused
             with in_temporary_directory():
-                contents = _write(Restore(catalog, point, scope, warn, SYSTEM_CLOCK.unix_ms()), file)
+                contents = _write(choice, scope, file, SYSTEM_CLOCK.unix_ms())
                 file.flush()
             completed = records.check(own, url, allows_existing=allows_existing)
-            check_target(address, scope, contents, allows_existing=allows_existing)
+            check_target(address, scope, contents, allows_existing=allows_existing, databases=flushed)
             job = Import(
                 nodes_of(address), Unsupported(print_error, skips=False), replaces, keeps_existing, None, Tally(),
                 tunables,
@@ -151,7 +162,7 @@ def _record_of(request: Request, point: Point, *, replaces: bool) -> RestoreReco
     )  # fmt: skip
 
 
-def _choose_or_resume(request: Request, records: RestoreRecords) -> tuple[Catalog, Point]:
+def _choose_or_resume(request: Request, records: RestoreRecords) -> _Choice:
     """Works like `_choose`, but keeps the point of an unfinished restore that `request` repeats."""
     origin, selection = _origin_of(request), (request.scope.database, request.scope.pattern)
     for record in records.overlapping(*selection) if request.at_us is None else ():
@@ -159,51 +170,81 @@ def _choose_or_resume(request: Request, records: RestoreRecords) -> tuple[Catalo
         if is_same and request.timeline in (None, record.timeline):
             say("the target has an unfinished restore, whose point is used again")
             try:
-                return _choose(replace(request, at_us=record.time_us, before_flush=False, timeline=record.timeline))
+                return _choose(replace(request, at_us=record.time_us, timeline=record.timeline))
             except NotRestorable as error:
                 raise NotRestorable(f"{error}; {record.how_to_abandon()}", error.periods) from None
     return _choose(request)
 
 
-def _choose(request: Request) -> tuple[Catalog, Point]:
+def _choose(request: Request) -> _Choice:
     """Reads the catalog, and chooses and prints the point."""
     archive, started_us = Archive(destination_of(request.destination)), SYSTEM_CLOCK.unix_us()
     with progress(f"reading {archive.destination}"):
         catalog = Catalog(archive)
     try:
-        if request.before_flush:
-            point = _before_flush(catalog, request, started_us)
-        elif request.at_us is not None:
-            if request.at_us <= started_us:
-                with progress("waiting for the archiver"):
-                    points.wait_for_time(catalog, request.at_us, request.timeline)
-            point = points.point_at(catalog, request.at_us, request.timeline)
-        else:
-            point = points.newest_point(catalog, request.timeline, warn)
+        burst = _burst_of(catalog, request, started_us) if request.before_flush else None
+        point = burst.point if burst else _point_of(catalog, request, started_us)
     except NotRestorable:
         report_bad_objects(catalog)
         raise
+    what = "the state" if burst is None else f"what was flushed from {_describe_databases(burst.databases)},"
     when = format_with_age(point.time_us, SYSTEM_CLOCK.unix_us())
-    say(f"restoring the state as of {when}, timeline {point.period.timeline}")
-    return catalog, point
+    say(f"restoring {what} as of {when}, timeline {point.period.timeline}")
+    return _Choice(catalog, point, burst)
 
 
-def _before_flush(catalog: Catalog, request: Request, started_us: int) -> Point:
+def _point_of(catalog: Catalog, request: Request, started_us: int) -> Point:
+    if request.at_us is None:
+        return _newest_point(catalog, request.timeline)
+    if request.at_us <= started_us:
+        with progress("waiting for the archiver"):
+            points.wait_for_time(catalog, request.at_us, request.timeline)
+    return points.point_at(catalog, request.at_us, request.timeline)
+
+
+def _newest_point(catalog: Catalog, timeline: int | None) -> Point:
+    """Raises `NotRestorable` if the archive has later writes than that point, which would be left out."""
+    problems: list[str] = []
+    point = points.newest_point(catalog, timeline, problems.append)
+    if problems:
+        flags = f"--at '{format_time(point.time_us)}' --timeline {point.period.timeline}"
+        raise NotRestorable(f"{problems[0]}; to restore the last point before them, add {flags}", catalog.periods())
+    return point
+
+
+def _burst_of(catalog: Catalog, request: Request, started_us: int) -> FlushBurst:
+    database, which = request.scope.database, "the newest" if request.at_us is None else "the"
     with progress("waiting for the archiver"):
-        burst = flushes.before_flush(catalog, request.scope.database, request.timeline, started_us)
+        if request.at_us is None:
+            burst = flushes.before_flush(catalog, database, request.timeline, started_us)
+        else:
+            burst = flushes.burst_at(catalog, database, request.timeline, request.at_us)
     when = format_time(burst.point.time_us)
     if burst.flush_count == 1:
-        say(f"the newest flush was at {when}")
+        say(f"{which} flush was at {when}")
     else:
-        say(f"the newest {burst.flush_count} flushes were within a second of each other; the first was at {when}")
-    return burst.point
+        say(f"{which} {burst.flush_count} flushes were within a second of each other; the first was at {when}")
+    return burst
 
 
-def _write(restore: Restore, output: Output) -> Contents:
+def _describe_databases(numbers: frozenset[int]) -> str:
+    if len(numbers) == DATABASES_MAX:
+        return "all databases"
+    return f"database{'s' * (len(numbers) > 1)} {', '.join(map(str, sorted(numbers)))}"
+
+
+def _write(choice: _Choice, scope: RestoreScope, output: Output, now_ms: int = 0) -> Contents:
+    catalog, point, burst = choice
     with progress("replaying the archive") as on_progress:
-        contents = restore.write(output, on_progress)
-    if not contents.key_count + contents.expired_count:
-        warn("no selected key existed at that point; check --database and --match, or choose another point with --at")
+        contents = Restore(catalog, point, scope, warn, now_ms, burst).write(output, on_progress)
+    if contents.key_count or contents.expired_count:
+        return contents
+    if burst and not (contents.declarations or contents.libraries or contents.users):
+        raise ArchiveError(
+            "that flush deleted no selected key; check --database and --match, or pass to --at the time that "
+            "`respkv backup list DEST` shows for another flush"
+        )
+    warn("no selected key existed at that point; check --database and --match, or choose another point with --at")
     return contents
 
 
@@ -216,6 +257,7 @@ def failed_with_periods(error: Exception) -> int:
 
 @signals.exit_on_termination()
 def run_verify(destination: str) -> int:
+    problems: list[str] = []  # why later points than a trial's cannot be restored
     try:
         archive = Archive(destination_of(destination))
         with progress(f"checking {archive.destination}") as on_progress:
@@ -224,6 +266,7 @@ def run_verify(destination: str) -> int:
         report_bad_objects(catalog)
         say(*describe_periods(catalog.periods()))
         for timeline in trial_timelines(catalog):
+            points.newest_point(catalog, timeline, problems.append)
             with progress("restoring as a trial") as on_progress:
                 point, contents = trial_restore(archive, catalog, on_progress, warn, timeline)
             which = format_with_age(point.time_us, SYSTEM_CLOCK.unix_us())
@@ -231,4 +274,4 @@ def run_verify(destination: str) -> int:
             say(f"trial restore of {which}: {counted(contents.key_count, 'key')}")
     except FAILURES as error:
         return failed_with_periods(error)
-    return int(bool(catalog.bad))
+    return int(bool(catalog.bad or problems))

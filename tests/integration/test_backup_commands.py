@@ -229,7 +229,10 @@ def test_the_time_that_list_shows_for_a_flush_restores_the_state_before_it(sourc
     (line,) = (line for line in cli("backup", "list", source.path).splitlines() if "FLUSHDB of database 3" in line)
     shown = line.strip().partition("  ")[0]
     refusal = cli("restore", source.path, "--before-flush", "--timeline", 1, "--to", file, status=1)
-    assert f"replace --before-flush with --at '{shown}'" in refusal  # the archiver is stopped
+    assert f"add --at '{shown}'" in refusal  # the archiver is stopped
+    cli("restore", source.path, "--before-flush", "--at", shown, "--to", file)
+    assert keys_in(file) == {"3/doomed"}
+    file.unlink()
     assert f"as of {shown}" in cli("restore", source.path, "--at", shown, "--database", 3, "--to", file)
     assert keys_in(file) == {"3/doomed"}
     (flush,) = json.loads(cli("backup", "list", source.path, "--json"))["flushes"]
@@ -388,9 +391,12 @@ def suggested(output: str) -> list[list[str]]:
 @pytest.mark.parametrize("flag", ["--keep-existing", "--replace"])
 @pytest.mark.parametrize("selection", [(), ("--database", 3), ("--match", "[dn]*")])
 def test_a_killed_restore_is_completed_at_its_own_point(source, copy, cli, kill, url, flag, selection):
-    for log, header in only_period(copy).logs:
-        if header.flushes or header.until_us > only_period(source.path).flushes[0].time_us:
+    period = only_period(copy)
+    for log, header in period.logs:
+        if header.flushes or header.until_us > period.flushes[0].time_us:
             (copy / log.name).unlink()
+    for base in period.bases[1:]:
+        shutil.rmtree((copy / base.folder.index_name).parent)
     kill(copy, "--url", url, *selection)
     shutil.copytree(source.path, copy, dirs_exist_ok=True)  # the archiver goes on
     assert "whose point is used again" in cli("restore", copy, "--url", url, *selection, flag)
@@ -537,7 +543,9 @@ def test_a_restore_does_not_fall_back_to_another_time(copy, cli, file):
     flip_last_byte(copy / name)
     assert f"cannot be restored, because the object {name} is corrupt" in cli("restore", copy, "--to", file, status=1)
     os.truncate(copy / name, 10)
-    assert f"later points cannot be restored, because the object {name}" in cli("restore", copy, "--to", file)
+    refusal = cli("restore", copy, "--to", file, status=1)
+    assert f"later points cannot be restored, because the object {name}" in refusal
+    cli("restore", copy, "--to", file, *shlex.split(refusal.partition(", add ")[2].splitlines()[0]))
 
 
 @one_engine
@@ -603,7 +611,6 @@ def test_a_destination_without_an_archive(cli, tmp_path, command):
     [
         ("restore", "either --to FILE or --url"),
         ("restore --to x --url 127.0.0.1:1", "either --to FILE or --url"),
-        ("restore --to x --at 14:05 --before-flush", "cannot be combined"),
         ("restore --url 127.0.0.1:1 --replace --keep-existing", "cannot be combined"),
         ("restore --to x --keep-existing", "needs --url"),
         ("restore --to x --cacert ca.pem", "need --url"),
@@ -652,6 +659,41 @@ def test_undo_a_flushall_while_the_archiver_runs(cli, url, target, tmp_path):
         process.send_signal(signal.SIGINT)
         events = [json.loads(line)["event"] for line in process.communicate(timeout=60)[1].splitlines()]
         assert (process.returncode, events[0], events[-1]) == (0, "backup_timeline_begun", "backup_stopped")
+
+
+def test_undoing_a_flushdb_changes_nothing_else_even_if_it_is_interrupted(
+    cli, url, target, port, tmp_path, monkeypatch
+):
+    path = tmp_path / "archive"
+    with archiver(path, url), redis.Redis(HOST, port, 1) as flushed:
+        wait_until_archived(path)
+        target.mset({"changed": "old", "deleted": "old"})
+        target.function_load(LIBRARY.format("old"))
+        flushed.set("lost", 1)
+        flushed.flushdb()
+        target.pipeline().set("changed", "new").delete("deleted").execute()
+        target.function_load(LIBRARY.format("new"), replace=True)
+        with monkeypatch.context() as patches:
+            patches.setattr(restore.Import, "copy", Mock(side_effect=SystemExit(143)))
+            advice = cli("restore", path, "--before-flush", "--url", url, "--replace", status=143)
+        cli("restore", path, "--url", url, *shlex.split(advice.rpartition("run it again with ")[2]))
+        assert (flushed.get("lost"), target.keys(), target.get("changed")) == (b"1", [b"changed"], b"new")
+        flushed.delete("lost")
+        assert "flushed from database 1," in cli("restore", path, "--before-flush", "--url", url)
+        assert (flushed.get("lost"), target.fcall("which", 0)) == (b"1", b"new")
+
+
+def test_an_archiver_without_the_flag_keeps_the_retention_of_its_archive(url, tmp_path):
+    def retention_with(*flags: str) -> Retention:
+        with archiver(tmp_path / "archive", url, *flags) as process:
+            wait_until_archived(tmp_path / "archive")
+            process.terminate()
+            assert process.wait(60) == 0
+        return Catalog.read(archive_at(tmp_path / "archive")).periods()[-1].logs[-1][1].retention
+
+    day_us = 86400 * 10**6
+    assert retention_with() == Retention(7 * day_us)
+    assert retention_with("--retention", "90d") == retention_with() == Retention(90 * day_us)
 
 
 def test_a_restore_brings_back_search_indexes(cli, url, target, tmp_path, file):

@@ -21,6 +21,7 @@ immutable objects at a *destination*: a directory, or a prefix in an S3 bucket.
 | Writing | `archiver`, `run`, `following`, `claiming`, `sequencer`, `bases`, `upkeep`, `reporting`, `nodes` |
 | Reading | `catalog`, `timelines`, `points`, `flushes`, `fetching`, `replay`, `restoring`, `verifying`, `times` |
 | Replaying a handover | `lost_keys` |
+| Undoing a flush | `undoing` |
 | Reading a growing log | `tail`, `moments`, `feed`, and the package `respkv.admin.standby` |
 | Restoring into a cluster | `target`, `unfinished` |
 """

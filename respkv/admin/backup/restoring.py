@@ -1,19 +1,21 @@
-"""Writes the state at a point as an RDB file."""
+"""Writes the state at a point, or what a burst of flushes has deleted, as an RDB file."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from respkv.acl.user import DEFAULT, User
 from respkv.acl.users import Users, UsersError
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.fetching import blaming_base_copy, fetched
+from respkv.admin.backup.flushes import FlushBurst
 from respkv.admin.backup.objects import ArchiveError
 from respkv.admin.backup.points import Point, Warn
 from respkv.admin.backup.replay import Replay
+from respkv.admin.backup.undoing import replay_burst
 from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.declarations import Command, declarations_of
@@ -27,7 +29,7 @@ from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.shifting import shifted_ms
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb.values import EXPIRING_HASH
-from respkv.keyspace.system import USERS
+from respkv.keyspace.system import DATABASES_MAX, USERS
 from respkv.shard.state.machine import Machine
 from respkv.storage.engine import Engine
 
@@ -44,6 +46,10 @@ class RestoreScope:
     pattern: bytes | None = None
     with_functions: bool = True
     with_users: bool = False
+
+    @property
+    def databases(self) -> Collection[int]:
+        return range(DATABASES_MAX) if self.database is None else (self.database,)
 
     @property
     def with_indexes(self) -> bool:
@@ -70,18 +76,37 @@ class Contents:
     users: bytes = b""
 
 
+class _Part(NamedTuple):
+    """Some `databases` of a shard, whose `engine` has reached `time_us`, and whose time is `ahead_ms` ahead."""
+
+    engine: Engine
+    ahead_ms: int
+    databases: Collection[int]
+    time_us: int
+
+
 class Restore:
     """Restores the `scope` of `point`. The objects that it finds to be bad are added to `catalog`.
 
+    With a `burst`, which begins at `point`, it restores only the keys and search indexes that those flushes deleted.
     Keys that had expired at the point are left out, and so are those that have expired by `now_ms`.
     """
 
-    def __init__(self, catalog: Catalog, point: Point, scope: RestoreScope, warn: Warn, now_ms: int = 0) -> None:
+    def __init__(
+        self,
+        catalog: Catalog,
+        point: Point,
+        scope: RestoreScope,
+        warn: Warn,
+        now_ms: int = 0,
+        burst: FlushBurst | None = None,
+    ) -> None:
         self._catalog = catalog
         self._point = point
         self._scope = scope
         self._warn = warn
         self._now_ms = now_ms
+        self._burst = burst
         self._contents = Contents()
         self._done, self._total = 0.0, 0
 
@@ -92,14 +117,19 @@ class Restore:
             self._done += amount
             on_progress(int(self._done), 2 * self._total)  # writing the keys counts as much as the replay
 
-        writer = None
-        with blaming_base_copy(), closing(self._shards(advance)) as shards:
-            for engine, ahead_ms in shards:
+        writer, lacks_indexes = None, self._scope.with_indexes
+        with blaming_base_copy(), closing(self._parts(advance)) as parts:
+            for engine, ahead_ms, databases, time_us in parts:
                 machine = Machine(engine)
                 machine.db.ahead_ms = ahead_ms
                 writer = writer or self._begin(output, machine)
+                if not databases:
+                    continue
+                if lacks_indexes and 0 in databases:
+                    self._contents.declarations, lacks_indexes = declarations_of(machine.db), False
+                    writer.add_declarations(self._contents.declarations)
                 share = self._total / len(self._point.period.base_for(self._point.time_us).contents.shards)
-                keys = self._keys(machine.db, max(self._point.time_us // 1000, engine.clock_ms - ahead_ms))
+                keys = self._keys(machine.db, databases, max(time_us // 1000, engine.clock_ms - ahead_ms))
                 self._contents.key_count += write_keys(
                     writer, machine.db, keys, self._warn, advance, share / max(1, len(engine))
                 )
@@ -107,14 +137,18 @@ class Restore:
         writer.close()
         return self._contents
 
-    def _shards(self, advance: Callable[[float], None]) -> Generator[tuple[Engine, int]]:
-        """Yields each shard's data, and how far its time is ahead."""
+    def _parts(self, advance: Callable[[float], None]) -> Generator[_Part]:
+        """The first part is shard 0 at the point, which has the functions and the users."""
 
         def on_attempt(replay: Replay) -> None:
             self._point, self._done, self._total = replay.point, 0, replay.total
 
         with fetched(self._catalog, self._point, self._warn, advance, on_attempt) as replay:
-            yield from ((engine, replay.ahead_ms(shard, engine)) for shard, engine in replay.shards())
+            for shard, engine in replay.shards():
+                ahead_ms, burst = replay.ahead_ms(shard, engine), self._burst
+                yield _Part(engine, ahead_ms, () if burst else self._scope.databases, self._point.time_us)
+                for flushed in replay_burst(self._catalog, burst, shard, engine, replay.states) if burst else ():
+                    yield _Part(engine, ahead_ms, *flushed)
 
     def _begin(self, output: Output, first_shard: Machine) -> Writer:
         if self._scope.with_users:
@@ -123,15 +157,12 @@ class Restore:
         if self._scope.with_functions:
             writer.add_libraries(payload := first_shard.scripts.libraries.dump())
             self._contents.libraries = libraries_in(payload)
-        if self._scope.with_indexes:
-            self._contents.declarations = declarations_of(first_shard.db)
-            writer.add_declarations(self._contents.declarations)
         return writer
 
-    def _keys(self, db: Db, point_ms: int) -> Iterator[tuple[int, bytes, int, bytes]]:
-        only, matches = self._scope.database, key_matcher(self._scope.pattern or b"*")
+    def _keys(self, db: Db, databases: Collection[int], point_ms: int) -> Iterator[tuple[int, bytes, int, bytes]]:
+        matches = key_matcher(self._scope.pattern or b"*")
         now_ms = point_ms + db.ahead_ms
-        for key in live_keys(db, now_ms, lambda database, name: only in (None, database) and bool(matches(name))):
+        for key in live_keys(db, now_ms, lambda database, name: database in databases and bool(matches(name))):
             database, name, expire_ms, payload = key
             if name in OWN_KEYS:  # the cluster was itself the target of a restore
                 continue

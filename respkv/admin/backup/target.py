@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection, Container
 from typing import Final
 
 from respkv.admin.backup.restoring import POSITION_KEY, Contents, RestoreScope
@@ -14,7 +14,6 @@ from respkv.admin.transfer.pipeline import ReadingPipeline, checked
 from respkv.admin.transfer.source import is_cluster
 from respkv.admin.transfer.target.copying import libraries_at
 from respkv.admin.transfer.target.indexes import declarations_at
-from respkv.keyspace.system import DATABASES_MAX
 from respkv.printable import printable
 
 _SCAN_COUNT: Final = 10_000
@@ -22,14 +21,23 @@ _EXISTING_REMEDY: Final = "--keep-existing adds only what the target lacks, and 
 
 
 def check_target(
-    target: Address, scope: RestoreScope, contents: Contents, *, allows_existing: bool, remedy: str = _EXISTING_REMEDY
+    target: Address,
+    scope: RestoreScope,
+    contents: Contents,
+    *,
+    allows_existing: bool,
+    databases: Collection[int] | None = None,
+    remedy: str = _EXISTING_REMEDY,
 ) -> None:
-    """Raises ClientError if `target` cannot take `contents`, or has selected keys and `allows_existing` is not set."""
+    """Raises ClientError if `target` cannot take `contents`, or has selected keys and `allows_existing` is not set.
+
+    `databases` are those that the restore writes, if they are fewer than those of `scope`.
+    """
     with ReadingPipeline(target) as server:
         server.checked([("DBSIZE",)])  # needs a login, and a leader for each shard
         if is_cluster(target) and len(gather(target)) > 1:
             raise _cluster_port(target)
-        for database in range(DATABASES_MAX) if scope.database is None else (scope.database,):
+        for database in sorted(databases or scope.databases):
             if database and not server.select(database):
                 if database == scope.database or database in contents.databases:
                     raise ClientError(

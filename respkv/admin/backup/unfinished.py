@@ -35,7 +35,7 @@ class RestoreRecord(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         destination: that of its archive.
         history, timeline, time_us: its point.
-        choice: how the point was chosen: "newest", "flush" or "time".
+        choice: how the point was chosen: "newest", "flush" or "time". With "flush", it restores only what was flushed.
         database, pattern, with_functions, with_users: as in `RestoreScope`.
         replaces: it overwrites existing keys.
     """
@@ -55,6 +55,10 @@ class RestoreRecord(msgspec.Struct, frozen=True, kw_only=True):
     def field(self) -> bytes:
         return (b"all" if self.database is None else b"%d" % self.database) + b" " + (self.pattern or b"*")
 
+    @property
+    def undoes_flush(self) -> bool:
+        return self.choice == "flush"
+
     def has_point_of(self, other: RestoreRecord) -> bool:
         return (self.history, self.timeline, self.time_us) == (other.history, other.timeline, other.time_us)
 
@@ -66,12 +70,12 @@ class RestoreRecord(msgspec.Struct, frozen=True, kw_only=True):
     def covers(self, other: RestoreRecord) -> bool:
         """Whether this restore completes the keys of `other`, which has the same point."""
         has_keys = self.database in (None, other.database) and self.pattern in (None, b"*", other.pattern)
-        return has_keys and self.replaces >= other.replaces
+        return has_keys and self.undoes_flush <= other.undoes_flush and self.replaces >= other.replaces
 
     def flags(self) -> str:
         """Returns the flags that complete the restore, given its selection."""
         on_existing = "--replace" if self.replaces else "--keep-existing"
-        return f"--at '{format_time(self.time_us)}' {on_existing}"
+        return "--before-flush " * self.undoes_flush + f"--at '{format_time(self.time_us)}' {on_existing}"
 
     def command(self, url: str) -> str:
         """Returns the command that completes the restore. It hides a `url` that may hold a password."""
@@ -80,7 +84,7 @@ class RestoreRecord(msgspec.Struct, frozen=True, kw_only=True):
             words += "--database", str(self.database)
         if self.pattern is not None:
             words.append(f"--match={os.fsdecode(self.pattern)}")
-        if self.with_functions != (self.database is None and self.pattern is None):
+        if self.with_functions != (self.database is None and self.pattern is None and not self.undoes_flush):
             words.append("--functions" if self.with_functions else "--no-functions")
         words += "--timeline", str(self.timeline), "--url", "URL" if "@" in url or "?" in url else url
         return f"{shlex.join(words)}{' --users' * self.with_users} {self.flags()}"

@@ -7,14 +7,15 @@ import time
 
 import pytest
 
+from respkv import cli
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.directory import DirectoryDestination
-from respkv.admin.backup.flushes import before_flush, last_archived_burst
+from respkv.admin.backup.flushes import before_flush, burst_at, last_archived_burst
 from respkv.admin.backup.objects import LABEL, Archive, BaseIndex, Cursor, Flush, Label, LogHeader, index_name, log_name
 from respkv.admin.backup.points import NotRestorable, newest_point, point_at, wait_for_time
 from respkv.admin.backup.times import format_time
 from respkv.admin.backup.verifying import trial_timelines
-from respkv.cli import backup_list
+from respkv.cli import backup_list, restore
 
 SECOND = 1_000_000
 
@@ -122,6 +123,31 @@ def test_flushes_within_a_second_of_each_other_count_as_one(archive):
 def test_only_flushes_of_the_selected_database_count(archive):
     write_timeline(archive, 1, 10, 30, [(12, None), (15, (1, 2)), (20, (3,))])
     assert [flush(archive, database) for database in (None, 0, 2)] == [(20, 1), (12, 1), (15, 1)]
+
+
+def test_a_time_chooses_the_whole_burst_around_it(archive):
+    write_timeline(archive, 1, 10, 30, [(12, None), (20, (1,)), (20.9, (2,)), (21.8, (1,)), (22.9, (3,))])
+    for time_s in (19.5, 20, 21.8):
+        burst = burst_at(Catalog(archive), None, None, round(time_s * SECOND))
+        assert (burst.point.time_us, burst.last_us, burst.databases) == (20 * SECOND, 21.8 * SECOND, {1, 2})
+    with pytest.raises(NotRestorable, match="no flush is archived at"):
+        burst_at(Catalog(archive), None, None, 15 * SECOND)
+
+
+def test_a_burst_that_is_archived_only_in_part_is_refused(archive):
+    write_timeline(archive, 1, 10, 30, [(29.5, None), (30, None)])
+    with pytest.raises(NotRestorable, match="outside the restorable periods"):
+        flush(archive)
+
+
+def test_restore_and_verify_fail_if_the_newest_writes_cannot_be_restored(archive, tmp_path, capsys, monkeypatch):
+    write_timeline(archive, 1, 10, 20)
+    write_log(archive, 2, 1, 30, continues={1: 1})
+    assert cli.main(["restore", str(tmp_path), "--to", str(tmp_path / "file")]) == 1
+    assert f"add --at '{format_time(20 * SECOND)}' --timeline 1" in capsys.readouterr().err
+    monkeypatch.setattr(restore.Restore, "write", lambda *_: restore.Contents())  # this archive has no data
+    assert cli.main(["backup", "verify", str(tmp_path)]) == 1
+    assert "0 bad" in capsys.readouterr().out
 
 
 def test_without_a_flush_nothing_is_chosen(archive):
