@@ -97,6 +97,15 @@ def rejected_writes(nodes: Sequence[NodeStatus], leaders: dict[int, str | None])
     return [f"writes to {_shards(sorted(rejecting))} are rejected, because of degraded nodes"] if rejecting else []
 
 
+def unsynced_writes(nodes: Sequence[NodeStatus]) -> list[str]:
+    names = [node.node for node in nodes if node.info.get("appendfsync", "always") != "always"]
+    warning = (
+        f"writes are acknowledged before they are synced on {', '.join(sorted(names, key=node_order))}, so a power"
+        " failure can lose them: set appendfsync to always, with CONFIG SET and in the configuration"
+    )
+    return [warning] if names else []
+
+
 def impaired_search(nodes: Sequence[NodeStatus]) -> list[str]:
     failures = ((node.node, node.info.get("search_library_failure")) for node in nodes)
     return [f"search is impaired on {name}, because {printable(failure)}" for name, failure in failures if failure]

@@ -87,7 +87,7 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
     warnings = wrong_data + outages + shortages + lagging + advice.impaired_search(nodes) + links
     warnings += advice.outdated_backup(backup) + advice.expiring_certificates(nodes) + advice.rejected_tls_files(nodes)
     notes, round_trips = advice.gathering(nodes, shards, leaders.get(0))
-    warnings += settings + idle + zones + round_trips + advice.time_ahead(shards)
+    warnings += advice.unsynced_writes(nodes) + settings + idle + zones + round_trips + advice.time_ahead(shards)
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
         healthy=serves and not wrong_data and not isolated and not lagging,
