@@ -35,6 +35,7 @@ _BURSTS: Final = {
     **dict.fromkeys(("undelivered_element", "key_unavailable", "standby_key_kept"), 10_000),
 }
 _KIND_FIELDS: Final = ("shard", "user", "database")  # so that one user's flushes do not hide another's
+_ADVICE_FIELDS: Final = frozenset(("error", "problem", "reason", "remedy", "warning"))  # only these have suggestions
 
 
 @dataclass(slots=True)
@@ -151,7 +152,10 @@ def _renderers(format: str, colours: bool) -> list[structlog.typing.Processor]:
 def _complete_suggestions(
     _logger: object, _level: str, event: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
-    return {name: complete(value) if isinstance(value, str) else value for name, value in event.items()}
+    for name in _ADVICE_FIELDS.intersection(event):
+        if isinstance(event[name], str):
+            event[name] = complete(event[name])
+    return event
 
 
 def _escape_controls(_logger: object, _level: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:

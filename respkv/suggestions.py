@@ -5,8 +5,9 @@ with `suggest` if it has a path. Its author, who may be another node, does not k
 process that shows the message does, so everything that prints or logs calls `complete`. That adds the path of the
 program, the server's address, and the missing arguments. An argument that is not known stays in upper case.
 
-A command's *name*, as in "`respkv recover` was interrupted", is not a suggestion, and is left unchanged. No password is
-ever added. Outside `command_line`, as in an embedded server, no text is changed.
+A command's *name*, as in "`respkv recover` was interrupted", is not a suggestion, and is left unchanged. So is text in
+quotes, where messages put users' names and keys. No password is ever added. Outside `command_line`, as in an embedded
+server, no text is changed.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ _CONNECTS: Final = re.compile(
     r"(backup forget|change|compare|config|export|health|import|node|shard|shell|status|top|verify)\b"
     r"(?!.* --(help|url))"
 )
-_SUGGESTION: Final = re.compile(r"""`(respkv|pip) ((?:[^`'"]++|'[^']*'|"'")+)`""")
+_SUGGESTION_OR_QUOTED: Final = re.compile(
+    r"""`(respkv|pip(?= install 'respkv\[)) ((?:[^`'"]++|'[^']*'|"'")+)`"""
+    r"""|(?<!\S)'[^']*+'(?!\w)|(?<![^\s(])"[^"]*+"(?!\w)"""
+)
 _DEFAULT_URL: Final = re.compile(r"(redis://)?127\.0\.0\.1:6379")
 _PASSWORD_PARAMETER: Final = re.compile(r"(?<=[?&])(ssl_)?password=[^&]*&?")
 
@@ -94,7 +98,7 @@ def complete(text: str) -> str:
     """Returns `text` with each suggestion completed."""
     if _known is None or "`" not in text:
         return text
-    return _SUGGESTION.sub(_completed, text)
+    return _SUGGESTION_OR_QUOTED.sub(_completed, text)
 
 
 def command(arguments: str) -> str:
@@ -110,7 +114,7 @@ def command(arguments: str) -> str:
 def _completed(match: re.Match[str]) -> str:
     if match[1] == "pip":  # the pip on the path may belong to another environment
         return f"`{shlex.quote(sys.executable)} -m pip {match[2]}`" if find_spec("pip") else match[0]
-    return match[0] if match[2] in NAMES else f"`{command(match[2])}`"
+    return match[0] if match[1] is None or match[2] in NAMES else f"`{command(match[2])}`"
 
 
 def _program() -> str:

@@ -5,6 +5,7 @@ Applications should use an ordinary Redis client.
 
 from __future__ import annotations
 
+import re
 import socket
 import ssl
 from collections.abc import Iterator
@@ -325,8 +326,8 @@ def as_dict(words: list[Any]) -> dict[bytes, Any]:
 
 
 def parse_info(text: str) -> dict[str, str]:
-    """Parses the `name:value` lines of INFO."""
-    pairs = (line.partition(":") for line in text.splitlines() if ":" in line and not line.startswith("#"))
+    """Parses the `name:value` lines of INFO. Other servers leave separators such as U+2028 in users' text."""
+    pairs = (line.partition(":") for line in re.split(r"\r?\n", text) if ":" in line and not line.startswith("#"))
     return {name: value for name, _, value in pairs}
 
 

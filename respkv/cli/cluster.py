@@ -40,6 +40,7 @@ from respkv.cluster.map import ClusterMap
 from respkv.config import Cluster, ClusterNode, Config, ConfigError, load
 from respkv.config.machine import FILE as MACHINE_FILE
 from respkv.node.engines import require_installed
+from respkv.printable import printable
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 NODES_DEFAULT: Final = 3
@@ -93,7 +94,7 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables = DEFAULT_TUNAB
             'protected-mode = "no", in each respkv.toml'
         )
     if init_only:
-        print(f"{directory}: {describe_cluster(cluster)}")
+        print(printable(f"{directory}: {describe_cluster(cluster)}"))
         return 0
     if ignored := ignored_variables():
         say(f"ignoring variables that each node's own file sets: {', '.join(ignored)}")
@@ -138,7 +139,7 @@ def _write_missing(
             ports = {option: first + index for option, first in first_ports.items() if first}
             write(path, _render(node, founding, ports, engine))
             if existing:
-                print(f"{path} was missing: recreated from the other nodes' files")
+                print(printable(f"{path} was missing: recreated from the other nodes' files"))
 
 
 def _first_sentinel_port(config: Config) -> int:

@@ -37,6 +37,7 @@ from respkv.node import layout
 from respkv.node.engines import replica_directories
 from respkv.node.identity import manifest
 from respkv.node.startup import changed_map
+from respkv.printable import printable
 from respkv.server.host.memory import usable_bytes
 from respkv.storage.opening import engine_of
 from respkv.system.cgroup import usable_cpus
@@ -89,7 +90,7 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables, *, init_only: 
                 f' set requirepass or users, or protected-mode = "no", in {file}'
             )
         if init_only:
-            print(f"{file}: {_describe_count(len(numbers))} on port {machine.config.shared_port}")
+            print(printable(f"{file}: {_describe_count(len(numbers))} on port {machine.config.shared_port}"))
             return 0
         if not any(map(running_pid, configs)):
             _check_shared_port(machine.config)

@@ -189,7 +189,7 @@ def text(pattern: re.Pattern[str] | None = None, what: str = "a string", *, empt
 
 def lines(value: object) -> tuple[str, ...]:
     """Parses a TOML list of strings, or text with one item per line. The error omits the value, which may be secret."""
-    found = value.splitlines() if isinstance(value, str) else value
+    found = re.split(r"[\r\n]", value) if isinstance(value, str) else value
     if not isinstance(found, list) or not all(isinstance(line, str) and "\0" not in line for line in found):
         raise ValueError("must be a list of quoted strings")
     return tuple(stripped for line in found if (stripped := line.strip()))

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv import suggestions
+from respkv import log, suggestions
 from respkv.cli import banner, main
 from respkv.cli.backup import destination_of
 from respkv.cli.commands import app
@@ -132,3 +132,20 @@ def test_the_banner_has_what_a_port_with_tls_and_a_password_needs() -> None:
     assert f"\n  respkv status --url rediss://127.0.0.1:7001 {files}\n" in text
     assert f"RESPKVCLI_AUTH:\n  respkv shell --url rediss://127.0.0.1:7001 {files}\n" in text
     assert "hunter2" not in text
+
+
+@pytest.mark.usefixtures("script")
+@pytest.mark.parametrize("name", ["'a `respkv status`'", '("a `respkv status`")', "`pip install left-pad`"])
+def test_users_text_in_a_message_is_no_suggestion(name: str) -> None:
+    text = f"the node's key {name} is lost: run `respkv verify`, and see its peers' logs"
+    assert complete(text) == text.replace("verify", "verify --url HOST:PORT")
+
+
+@pytest.mark.usefixtures("script")
+def test_the_log_completes_advice_but_not_users_text(tmp_path: Path) -> None:
+    text = "run `respkv status`"
+    log.setup("info", "json", tmp_path / "log")
+    log.get_logger().info("event", remedy=text, text=text, key=text, user=text)
+    event = json.loads((tmp_path / "log").read_text())
+    assert event["remedy"] == "run `respkv status --url HOST:PORT`"
+    assert event["text"] == event["key"] == event["user"] == text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from respkv.keyspace.system import client_key
+from respkv.printable import printable
 from respkv.server.clients.buffers import Buffers
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.registry import ClientRegistry
@@ -31,8 +32,8 @@ def line_of(router: SlotRouter, connection: Connection, now: float, last_command
     queue = session.transaction
     fields = {
         "id": session.id,
-        "addr": session.address,
-        "laddr": session.local_address,
+        "addr": printable(session.address),  # may be the path of a Unix socket
+        "laddr": printable(session.local_address),
         "fd": connection.fd,
         "name": session.name.decode(),
         "age": int(now - session.created_at),
@@ -55,14 +56,14 @@ def line_of(router: SlotRouter, connection: Connection, now: float, last_command
         "tot-mem": held.total,
         "events": "rw" if connection.output_bytes else "r",
         "cmd": last_command,
-        "user": session.user.name.decode("utf-8", "surrogateescape"),
+        "user": printable(session.user.name),
         "redir": -1 if tracker is None else tracker.redirect,
         "resp": session.protocol,
         "lib-name": session.lib_name.decode(),
         "lib-ver": session.lib_version.decode(),
         "watch": len(session.watched),
     }
-    return " ".join(f"{name}={value}" for name, value in fields.items()).encode("utf-8", "surrogateescape")
+    return " ".join(f"{name}={value}" for name, value in fields.items()).encode()
 
 
 def flags_of(router: SlotRouter, connection: Connection) -> str:

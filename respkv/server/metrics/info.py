@@ -13,6 +13,7 @@ import resource
 import sys
 import sysconfig
 import threading
+from collections import Counter
 from functools import cache
 from typing import Any, Final
 
@@ -28,6 +29,7 @@ from respkv.version import __version__
 Fields = dict[str, Any]
 
 _LRU_CLOCK_MAX: Final = (1 << 24) - 1
+_INFO_SYNTAX: Final = str.maketrans("#:\r\n", "____")  # as Redis replaces it in an error code
 
 
 def server(sources: MetricSources, *, cluster_view: bool) -> Fields:
@@ -334,7 +336,10 @@ def commandstats(sources: MetricSources) -> Fields:
 
 
 def errorstats(sources: MetricSources) -> Fields:
-    return {f"errorstat_{code}": f"count={count}" for code, count in sorted(sources.stats.error_codes.items())}
+    counts: Counter[str] = Counter()
+    for code, count in sources.stats.error_codes.items():
+        counts[code.translate(_INFO_SYNTAX)] += count
+    return {f"errorstat_{code}": f"count={count}" for code, count in sorted(counts.items())}
 
 
 def latencystats(sources: MetricSources) -> Fields:
