@@ -5,6 +5,9 @@ is silent. It also keeps a thread and a descriptor for every idle connection, wi
 
 A connection is *idle* while the server waits for its request, or for the client to read the response. It is closed
 after `IDLE_S`, or after `IDLE_WHEN_FULL_S` if a new connection needs its place.
+
+HTTP and HTTPS share the port, and a connection's first byte tells them apart. Beyond the standard variables, a
+request's environment has `HTTPS` (`on` or `off`) and `SERVER_ADDR`, the address that the client has connected to.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 import random
 import selectors
 import socket
+import ssl
 import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -20,6 +24,7 @@ from socketserver import BaseServer, ThreadingMixIn
 from typing import TYPE_CHECKING, Any, Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
+from respkv.net.tls_stream import TLS_RECORD
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 
 if TYPE_CHECKING:
@@ -34,7 +39,11 @@ _CONNECTION: Final = "respkv.connection"  # the key of a request's socket in its
 
 class _Handler(WSGIRequestHandler):
     def get_environ(self) -> WSGIEnvironment:
-        return super().get_environ() | {_CONNECTION: self.connection}
+        return super().get_environ() | {
+            _CONNECTION: self.connection,
+            "HTTPS": "on" if isinstance(self.connection, ssl.SSLSocket) else "off",
+            "SERVER_ADDR": self.connection.getsockname()[0],
+        }
 
     def log_message(self, *_args: Any) -> None:
         """Logs nothing: probes and scrapes arrive every few seconds."""
@@ -43,7 +52,8 @@ class _Handler(WSGIRequestHandler):
 class HttpServer(ThreadingMixIn, WSGIServer):
     """Accepts connections on the listening `sockets`, which `server_close` closes.
 
-    `connections_max` returns the current limit, and is called from the server's thread.
+    `connections_max` returns the current limit, and `tls` the current context, or None to serve only HTTP. Both are
+    called from the server's threads.
     """
 
     daemon_threads = True
@@ -54,7 +64,9 @@ class HttpServer(ThreadingMixIn, WSGIServer):
         app: WSGIApplication,
         connections_max: Callable[[], int],
         clock: Clock = SYSTEM_CLOCK,
+        tls: Callable[[], ssl.SSLContext | None] = lambda: None,
     ) -> None:
+        self._tls = tls
         self._sockets = sockets
         self._selector = selectors.DefaultSelector()
         for each in sockets:
@@ -94,6 +106,21 @@ class HttpServer(ThreadingMixIn, WSGIServer):
             self._idle_since[connection] = self._now()
         return connection, address
 
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        if request.recv(1, socket.MSG_PEEK) != TLS_RECORD or (context := self._tls()) is None:
+            super().finish_request(request, client_address)
+            return
+        with self._changed:  # the new socket object takes over the descriptor
+            secure = context.wrap_socket(request, server_side=True, do_handshake_on_connect=False)
+            self._idle_since[secure] = self._idle_since.pop(request)
+        try:
+            secure.do_handshake()
+            super().finish_request(secure, client_address)
+        finally:
+            with self._changed:
+                secure.close()
+                del self._idle_since[secure]
+
     def service_actions(self) -> None:
         with self._changed:
             self._close_idle(IDLE_WHEN_FULL_S, self._open_count - self._connections_max())
@@ -125,4 +152,4 @@ class HttpServer(ThreadingMixIn, WSGIServer):
         for connection, since in list(self._idle_since.items())[: max(0, count)]:
             if self._now() - since >= idle_s:
                 with suppress(OSError):
-                    connection.shutdown(socket.SHUT_RDWR)
+                    socket.socket.shutdown(connection, socket.SHUT_RDWR)  # SSLSocket's would turn encryption off first

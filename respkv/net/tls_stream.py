@@ -13,6 +13,7 @@ import ssl
 from contextlib import suppress
 from typing import Any, Final, cast
 
+TLS_RECORD: Final = b"\x16"  # the first byte of a TLS connection
 RECORD_BYTES: Final = 16 << 10  # the most that one TLS record holds
 LINGER_S: Final = 30.0
 """How long a closed connection waits for the client's end. Input to a closed socket would discard the unsent output."""

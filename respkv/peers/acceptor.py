@@ -13,7 +13,7 @@ from typing import Any
 from respkv.net.handshakes import attach
 from respkv.net.tls import PeerTls
 from respkv.net.tls_steps import StepQueue
-from respkv.peers.handshake import TLS_RECORD
+from respkv.net.tls_stream import TLS_RECORD
 from respkv.peers.link import Link
 from respkv.peers.link_failures import FailureLog, tls_failure
 

@@ -22,8 +22,9 @@ import hashlib
 import hmac
 import os
 
+from respkv.net.tls_stream import TLS_RECORD
+
 MAGIC = b"RKV1"
-TLS_RECORD = b"\x16"  # the first byte of a TLS handshake
 NONCE_BYTES = 32
 PROOF_BYTES = 32
 

@@ -1,7 +1,9 @@
 """The web dashboard on the metrics port: `page.html`, and the JSON data that it polls every second.
 
 A visitor logs in as a respkv user with HTTP basic authentication. The node queries the cluster as that user, so the
-dashboard shows only what the user's ACL rules allow.
+dashboard shows only what the user's ACL rules allow. That scheme sends the password in clear text, so a visitor is
+asked for one only over HTTPS or on this machine, where a tunnel or a TLS proxy may end. A header such as
+`X-Forwarded-Proto` does not count: a proxy on another machine would still forward the password in clear text.
 
 Without a password, a request over loopback must name this machine in its `Host` header. Otherwise any web page could
 read the slow log, with its keys and values, by resolving its own domain to 127.0.0.1 (DNS rebinding).
@@ -32,6 +34,10 @@ _AUTH_ERRORS: Final = ("NOAUTH", "WRONGPASS", "NOPERM")
 _FOREIGN_HOST: Final = (
     "Without a password the dashboard answers only to local host names: use localhost, or set requirepass."
 )
+_CLEAR_TEXT: Final = (
+    "The dashboard takes no password in clear text from another machine: use https:// if the node has a tls-port, or"
+    " else a tunnel to the node's machine (ssh -L, kubectl port-forward) or a TLS proxy that runs there."
+)
 
 
 def _policy(page: str) -> str:
@@ -44,7 +50,7 @@ def _policy(page: str) -> str:
 def with_dashboard(
     metrics: _App,
     node: Address,
-    remote_refusal: Callable[[], str | None],
+    remote_refusal: Callable[[bool], str | None],
     has_password: Callable[[], bool],
     addresses: Callable[[], list[Address]],
 ) -> _App:
@@ -53,7 +59,7 @@ def with_dashboard(
     Args:
         metrics: the application that serves the metrics.
         node: this node's client address.
-        remote_refusal: returns why only visitors on this machine are served, or None if all are.
+        remote_refusal: returns why a visitor from another machine is not served, or None. It is told if they use HTTPS.
         has_password: whether the default user needs a password.
         addresses: returns the addresses at which to query this node, in order of preference.
     """
@@ -74,21 +80,27 @@ def with_dashboard(
         is_page = path == "/" and "text/html" in environ.get("HTTP_ACCEPT", "")
         if not is_page and path != "/overview":
             return metrics(environ, start)
-        is_local = is_loopback(environ["REMOTE_ADDR"])
+        is_local, is_https = is_loopback(environ["REMOTE_ADDR"]), environ.get("HTTPS") == "on"
+        may_log_in = is_https or is_local or environ["REMOTE_ADDR"] == environ.get("SERVER_ADDR")
+        authorization = environ.get("HTTP_AUTHORIZATION", "")
+        if not may_log_in and (has_password() or authorization):
+            return respond(start, "403 Forbidden", "text/plain", _CLEAR_TEXT)
         if is_local and not has_password() and not _names_this_machine(environ.get("HTTP_HOST", "localhost"), node):
             return respond(start, "403 Forbidden", "text/plain", _FOREIGN_HOST)
         if is_page:
             return respond(start, "200 OK", "text/html", page)
-        if not is_local and (refusal := remote_refusal()):
+        if not is_local and (refusal := remote_refusal(is_https)):
             return respond(start, "403 Forbidden", "text/plain", refusal)
         if not samples.acquire(blocking=False):  # waiting requests would take the connections that probes need
             return respond(start, "503 Service Unavailable", "text/plain", "the dashboard is busy with other visitors")
         try:
-            sample = _sample([_as_user(each, environ.get("HTTP_AUTHORIZATION", "")) for each in addresses()])
+            sample = _sample([_as_user(each, authorization) for each in addresses()])
         finally:
             samples.release()
         error = _failure(sample)
         if error.startswith(_AUTH_ERRORS):
+            if not may_log_in:
+                return respond(start, "403 Forbidden", "text/plain", _CLEAR_TEXT)
             login = "WWW-Authenticate", 'Basic realm="respkv"'
             return respond(start, "401 Unauthorized", "text/plain", error, login)
         sample["warnings"] = [complete(warning) for warning in sample["warnings"]]

@@ -21,6 +21,7 @@ from respkv.server.metrics.shard_time import register_shard_time_gauge
 from respkv.server.metrics.sources import MetricSources
 
 if TYPE_CHECKING:
+    import ssl
     from wsgiref.types import StartResponse, WSGIEnvironment
 
 
@@ -37,15 +38,17 @@ def _own_addresses(config: Config) -> list[Address]:
     return [plain]
 
 
-def remote_refusal(access: Access, config: Config) -> str | None:
+def remote_refusal(access: Access, config: Config, *, is_https: bool) -> str | None:
     """Returns why the dashboard serves no visitor from another machine, or None if it does.
 
-    It presents the node's own certificate, so it must not admit a visitor whom only a certificate would authenticate.
+    It presents the node's own certificate, so it must not admit a visitor whom only a certificate would authenticate,
+    unless HTTPS has checked one.
     """
     if access.is_protected:
         return errors.protected_mode().text
-    if access.without_password and config.tls_port == config.port and config.tls_auth_clients == "yes":
-        return "clients of this node need a certificate, which the dashboard cannot check: set a password"
+    needs_certificate = config.tls_port == config.port and config.tls_auth_clients == "yes"
+    if access.without_password and needs_certificate and not is_https:
+        return "clients of this node need a certificate: install one in the browser, and use https://"
     return None
 
 
@@ -55,10 +58,15 @@ class Endpoint:
     def __init__(self, step: Callable[[], str]) -> None:
         self._app = while_loading(step)
         self._connections_max: Callable[[], int] = lambda: PENDING_MAX
+        self._tls: ssl.SSLContext | None = None
 
     async def open(self, config: Config) -> Callable[[], None]:
         """Starts the server, and returns the function that stops it. Raises ConfigError."""
-        return await serve(self._respond, config.metrics_port, config.bind_addresses, self._limit)
+        return await serve(self._respond, config.metrics_port, config.bind_addresses, self._limit, lambda: self._tls)
+
+    def use_tls(self, context: ssl.SSLContext | None) -> None:
+        """Also serves HTTPS, with `context` for new connections, unless that is None."""
+        self._tls = context
 
     def _respond(self, environ: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
         return self._app(environ, start)
@@ -77,7 +85,7 @@ class Endpoint:
         dashboard = with_dashboard(
             metrics.application(),
             Address.local(config.bind_addresses[0], config.port),
-            remote_refusal=lambda: remote_refusal(sources.access, sources.config.config),
+            remote_refusal=lambda is_https: remote_refusal(sources.access, sources.config.config, is_https=is_https),
             has_password=lambda: not sources.access.without_password,
             addresses=lambda: _own_addresses(sources.config.config),
         )

@@ -22,6 +22,7 @@ from respkv.net.http import BACKLOG, HttpServer
 from respkv.net.pending import PENDING_MAX
 
 if TYPE_CHECKING:
+    import ssl
     from wsgiref.types import WSGIApplication
 
 Number = int | float
@@ -98,7 +99,11 @@ class Metrics(Collector):
 
 
 async def serve(
-    app: WSGIApplication, port: int, addresses: Sequence[str], connections_max: Callable[[], int] = lambda: PENDING_MAX
+    app: WSGIApplication,
+    port: int,
+    addresses: Sequence[str],
+    connections_max: Callable[[], int] = lambda: PENDING_MAX,
+    tls: Callable[[], ssl.SSLContext | None] = lambda: None,
 ) -> Callable[[], None]:
     """Serves `app` from a thread on all of `addresses`, and returns the function that stops it.
 
@@ -106,7 +111,7 @@ async def serve(
     """
     if [address.removeprefix("-") for address in addresses] == ["::"]:  # releases up to 0.7.0 served IPv4 there too
         addresses = [*addresses, "0.0.0.0"]  # noqa: S104 - see above
-    server = HttpServer(await bind(addresses, port, BACKLOG, option="metrics-port"), app, connections_max)
+    server = HttpServer(await bind(addresses, port, BACKLOG, option="metrics-port"), app, connections_max, tls=tls)
     thread = Thread(target=server.serve_forever, name="metrics", daemon=True)
     thread.start()
 

@@ -1,14 +1,16 @@
-"""The HTTP server's limit on connections."""
+"""The HTTP server's limit on connections, and HTTPS."""
 
 from __future__ import annotations
 
 import socket
+import ssl
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
 import pytest
+import trustme
 
 from respkv.net.http import IDLE_S, IDLE_WHEN_FULL_S, HttpServer
 from tests.support.clock import LONG_S, ManualTime
@@ -22,9 +24,10 @@ class Site:
     def __init__(self, stack: ExitStack) -> None:
         self.time = ManualTime()
         self.has_begun, self.may_respond = threading.Event(), threading.Event()
+        self.tls: ssl.SSLContext | None = None
         self._stack = stack
         self._server = stack.enter_context(
-            HttpServer([socket.create_server((HOST, 0))], self._app, lambda: 2, self.time.clock)
+            HttpServer([socket.create_server((HOST, 0))], self._app, lambda: 2, self.time.clock, lambda: self.tls)
         )
         threading.Thread(target=self._server.serve_forever, args=(0.01,), daemon=True).start()
         stack.callback(self._server.shutdown)
@@ -34,7 +37,7 @@ class Site:
             self.has_begun.set()
             self.may_respond.wait(LONG_S)
         start("200 OK", [])
-        return [b"done"]
+        return [f"{environ['HTTPS']} {environ['SERVER_ADDR']} done".encode()]
 
     def connect(self, request: bytes = b"") -> socket.socket:
         connection = self._stack.enter_context(socket.create_connection((HOST, self._server.server_port), LONG_S))
@@ -75,3 +78,18 @@ def test_an_idle_connection_times_out(site: Site) -> None:
     site.wait_for_idle_connection()
     site.time.advance(IDLE_S + 1)
     assert response(idle) == b""
+
+
+def test_https_shares_the_port_and_its_limits(site: Site) -> None:
+    authority, dials = trustme.CA(), ssl.create_default_context()
+    site.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert(HOST).configure_cert(site.tls)
+    authority.configure_trust(dials)
+    assert response(site.connect(b"GET / HTTP/1.0\r\n\r\n")).endswith(f"off {HOST} done".encode())
+    with dials.wrap_socket(site.connect(), server_hostname=HOST) as secure:
+        secure.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        assert response(secure).endswith(f"on {HOST} done".encode())
+    with dials.wrap_socket(site.connect(), server_hostname=HOST) as idle:
+        site.time.advance(IDLE_S)
+        assert response(idle) == b""
+    wait_until(lambda: not site._server._open_count and not site._server._idle_since)

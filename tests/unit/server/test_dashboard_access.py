@@ -30,7 +30,9 @@ def test_a_remote_visitor_needs_whatever_would_authenticate_a_client(options, st
     )
     config = Config(**{"bind": "0.0.0.0", "protected_mode": False} | options)
     access, node, statuses = Access.without_clients(config, stopped_clock()), Address("127.0.0.1", config.port), []
-    app = with_dashboard(None, node, lambda: remote_refusal(access, config), lambda: False, lambda: [node])
+    app = with_dashboard(
+        None, node, lambda https: remote_refusal(access, config, is_https=https), lambda: False, lambda: [node]
+    )
     app({"PATH_INFO": "/overview", "REMOTE_ADDR": "192.0.2.1"}, lambda line, _headers: statuses.append(line[:3]))
     assert statuses == [status]
 
@@ -40,14 +42,59 @@ def test_a_visitor_is_asked_to_log_in_only_if_no_node_responds(errors, status, m
     sample = {"nodes": [{"error": each} for each in errors], "warnings": []}
     monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", lambda _watcher: sample)
     node, statuses = Address("127.0.0.1", 6379), []
-    app = with_dashboard(None, node, lambda: None, lambda: True, lambda: [node])
+    app = with_dashboard(None, node, lambda _: None, lambda: True, lambda: [node])
     app({"PATH_INFO": "/overview", "REMOTE_ADDR": "127.0.0.1"}, lambda line, _headers: statuses.append(line[:3]))
     assert statuses == [status]
 
 
+REMOTE = {"REMOTE_ADDR": "192.0.2.1", "SERVER_ADDR": "192.0.2.2", "HTTPS": "off"}
+LOGIN = {"HTTP_AUTHORIZATION": "Basic YTpi"}
+
+
+def status_of(monkeypatch: pytest.MonkeyPatch, request: dict[str, str], error: str, *, has_password: bool) -> str:
+    """Returns the status of a request to the dashboard of a node that answers with `error`."""
+    sample = {"nodes": [{"error": error}], "warnings": []}
+    monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", lambda _watcher: sample)
+    node, responses = Address("127.0.0.1", 6379), []
+    app = with_dashboard(lambda _, start: start("200", []), node, lambda _: None, lambda: has_password, lambda: [node])
+    app({"PATH_INFO": "/overview"} | request, lambda line, headers: responses.append((line[:3], dict(headers))))
+    [(status, headers)] = responses
+    assert ("WWW-Authenticate" in headers) == (status == "401")
+    return status
+
+
+@pytest.mark.parametrize(
+    ("differences", "status"),
+    [
+        ({}, "403"),
+        ({"PATH_INFO": "/", "HTTP_ACCEPT": "text/html"}, "403"),
+        ({"HTTP_X_FORWARDED_PROTO": "https"}, "403"),
+        ({"HTTP_HOST": "localhost"}, "403"),
+        ({"HTTPS": "on"}, "401"),
+        ({"REMOTE_ADDR": "::1"}, "401"),
+        ({"REMOTE_ADDR": REMOTE["SERVER_ADDR"]}, "401"),
+        ({"PATH_INFO": "/metrics"}, "200"),
+    ],
+)
+def test_a_password_is_asked_for_only_over_https_or_on_this_machine(differences, status, monkeypatch) -> None:
+    assert status_of(monkeypatch, REMOTE | differences, "NOAUTH", has_password=True) == status
+
+
+@pytest.mark.parametrize("has_password", [True, False])
+def test_a_password_in_clear_text_from_another_machine_is_neither_used_nor_asked_for(has_password, monkeypatch) -> None:
+    assert status_of(monkeypatch, REMOTE | LOGIN, "", has_password=has_password) == "403"
+    assert status_of(monkeypatch, REMOTE, "NOPERM", has_password=has_password) == "403"
+    assert status_of(monkeypatch, REMOTE | LOGIN | {"HTTPS": "on"}, "", has_password=has_password) == "200"
+
+
+def test_a_certificate_that_https_has_checked_admits_a_remote_visitor() -> None:
+    config = Config(bind="0.0.0.0", protected_mode=False, tls_port=6379)
+    assert remote_refusal(Access.without_clients(config, stopped_clock()), config, is_https=True) is None
+
+
 def test_only_a_few_samples_are_taken_at_a_time(monkeypatch) -> None:
     node, statuses = Address("127.0.0.1", 6379), []
-    app = with_dashboard(None, node, lambda: None, lambda: True, lambda: [node])
+    app = with_dashboard(None, node, lambda _: None, lambda: True, lambda: [node])
 
     def visit(_watcher: object = None) -> dict[str, object]:
         app({"PATH_INFO": "/overview", "REMOTE_ADDR": "127.0.0.1"}, lambda line, _headers: statuses.append(line[:3]))
