@@ -76,6 +76,7 @@ def test_a_released_archiver_keeps_a_filter_that_only_current_tools_restore(
                 with pytest.raises(AssertionError, match=reason):
                     program.python(*restore, *flags)
                 assert not target.call("EXISTS", "filter")
+                target.call("DEL", "respkv:standby")
                 target.call("FLUSHALL")
         assert target.operate("change", "upgrade", "--yes").returncode == 0
         CURRENT.python(*restore)

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
+from respkv.acl.standby import POSITION_KEY
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.objects import Archive
-from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
+from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.backup.tail import archive_id
 from respkv.admin.client import Address
 from respkv.admin.standby.follower import ArchiveFollower
@@ -21,9 +22,10 @@ from respkv.admin.standby.position import StandbyPosition
 from respkv.admin.transfer.pipeline import Pipeline
 from tests.released import datatypes
 from tests.released.checks import assert_holds
-from tests.released.version import CURRENT, VERSIONS, Program, Version, single
+from tests.released.version import CURRENT, LATEST, VERSIONS, Program, Version, cluster, is_serving, restart, single
 from tests.support.archiving import ArchiverProcess, now_us, wait_restorable
-from tests.support.cluster import STOP_S, NodeProcess, environment, wait_until
+from tests.support.cluster import STABLE_LEADERS, STOP_S, NodeProcess, environment, wait_until
+from tests.support.wire import Wire
 
 
 @pytest.mark.campaign
@@ -94,4 +96,30 @@ def test_each_version_continues_from_the_position_of_the_other(
             follow(program, archive, standby, time_us)
             assert (position(standby)["state"], position(standby)["is_consistent"]) == ("stopped", True)
             assert datatypes.contents(standby) == datatypes.contents(source)
-            assert standby.call("INCR", "kept:0") == number  # a new first copy would reset it to the source's 0
+            with Wire(standby.port) as wire:  # in the way of an archive follower, which the standby does not refuse
+                replacing = [b"SET", POSITION_KEY, standby.call("GET", POSITION_KEY)]
+                replies = wire.pipeline([b"WATCH", POSITION_KEY], "MULTI", "INCR kept:0", replacing, "EXEC")
+            assert replies[-1][0] == number  # a new first copy would reset it to the source's 0
+
+
+@pytest.mark.parametrize("version", [LATEST], ids=str)
+def test_a_standby_is_rolled_back_promoted_and_upgraded_again(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
+    def write(node: NodeProcess) -> str:
+        with Wire(node.port) as wire:
+            return str(wire("SET own 1"))
+
+    with cluster(tmp_path / "standby", **STABLE_LEADERS) as nodes:
+        first, second, third = nodes.nodes
+        wait_until(lambda: first.info()["cluster_version"] == str(version.cluster_version), "the version is raised")
+        restart(nodes, second, released)
+        follow(CURRENT, version.unpack("archive", tmp_path), first, 1)
+        wait_until(lambda: {node.info()["standby_read_only"] for node in (first, third)} == {"1"}, "both refuse writes")
+        assert "READONLY" in write(third)
+        restart(nodes, third, released)
+        first.stop()
+        wait_until(lambda: is_serving(third), "the released nodes have a leader")
+        assert third.call("DEL", POSITION_KEY) == 1
+        nodes.start()
+        assert "OK" in write(first)

@@ -9,9 +9,10 @@ from typing import Any
 import hiredis
 import pytest
 
+from respkv.acl.standby import POSITION_KEY
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import Archive
-from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
+from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.backup.tail import POLL_S
 from respkv.admin.overview import NodeStatus
 from respkv.admin.standby.follower import ArchiveFollower

@@ -15,13 +15,14 @@ from typing import Final, NamedTuple
 import structlog
 from msgspec.structs import replace
 
+from respkv.acl.standby import POSITION_KEY
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.fetching import fetched
 from respkv.admin.backup.moments import Moments
 from respkv.admin.backup.objects import ArchiveError
 from respkv.admin.backup.points import NotRestorable, Point, newest_point, point_at
-from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
+from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.backup.tail import POLL_S, Discontinued, Tail, archive_id
 from respkv.admin.backup.times import format_time
 from respkv.admin.overview import NodeStatus

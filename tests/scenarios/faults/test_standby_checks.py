@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from respkv.admin.backup.restoring import POSITION_KEY
+from respkv.acl.standby import POSITION_KEY
 from respkv.admin.client import ClientError
 from respkv.admin.standby.position import StandbyError
 from respkv.storage.unreadable import mark
