@@ -138,7 +138,7 @@ class Node:
         with self._progress.loading():
             directory = self._open_directory()
             self._write_pid()
-            endpoint = await self._open_metrics_port() if config.metrics_port else None
+            self._endpoint = endpoint = await self._open_metrics_port() if config.metrics_port else None
             self._worker = Worker(self._loop, "maintenance")
             self._certificates = CertificateReloader(self.live, self._use_tls)
             self.core = core = self._make_core(directory)
@@ -287,6 +287,8 @@ class Node:
     def _use_tls(self, contexts: tls.Contexts) -> None:
         self.core.peers.use_tls(contexts.peers)
         self._listeners.use_tls(contexts.clients)
+        if self._endpoint is not None:
+            self._endpoint.use_tls(contexts.clients)
         self.core.server.process.certificates = contexts.validity
 
     # -- periodic work
