@@ -34,7 +34,6 @@ from respkv.histogram import Histogram
 from respkv.log import set_level
 from respkv.net import tls
 from respkv.node import engines, journal_sync, redis_files, standalone, startup
-from respkv.node.alerts import CredentialsLog
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, DataDirectory, Environment, NodeCore
 from respkv.node.credential_reload import CertificateReloader, SecretReloader
 from respkv.node.directory_watch import DirectoryWatch
@@ -326,10 +325,8 @@ class Node:
 
     async def _watch_users(self) -> None:
         server = self.core.server
-        credentials = CredentialsLog(server.access, self.config)
         resets = ResetRequests(self.config.dir, server.access, server.shared_users, self._clock)
         while True:
-            credentials.poll()
             await self._directory.responds()
             resets.poll()
             await asyncio.sleep(MAINTENANCE_S)
