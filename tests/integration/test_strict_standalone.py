@@ -107,6 +107,7 @@ def test_the_cluster_is_the_standby_of_an_embedded_server(cluster: TestCluster, 
                     wait_until(lambda: cluster["n2"].call("GET", "key"), "the standby has the key")
                 finally:
                     follower.kill()
+    cluster["n1"].call("SET", "respkv:standby", "promoted")  # later tests write to it
 
 
 @pytest.mark.campaign

@@ -7,6 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from respkv.acl.standby import POSITION_KEY
 from respkv.acl.user import DEFAULT, User
 from respkv.acl.users import Users, UsersError
 from respkv.admin.backup.catalog import Catalog
@@ -33,7 +34,6 @@ from respkv.keyspace.system import DATABASES_MAX, USERS
 from respkv.shard.state.machine import Machine
 from respkv.storage.engine import Engine
 
-POSITION_KEY: Final = b"respkv:standby"
 OWN_KEYS: Final = frozenset((RECORDS_KEY, POSITION_KEY))
 """The keys that describe a restore in its target. They are never restored."""
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container
 from typing import Final
 
-from respkv.admin.backup.restoring import POSITION_KEY, Contents, RestoreScope
+from respkv.acl.standby import POSITION_KEY, PROMOTED
+from respkv.admin.backup.restoring import Contents, RestoreScope
 from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
 from respkv.admin.client import Address, ClientError, error_code
 from respkv.admin.overview import gather
@@ -67,10 +68,11 @@ def check_target(
 def refuse_standby(target: Address, verb: str, warn: Callable[[str], None]) -> None:
     """Raises ClientError if `target` is a standby, which a restore or an import would make differ from its source."""
     with ReadingPipeline(target) as server:
-        reply, key = server.ask([("EXISTS", POSITION_KEY)])[0], POSITION_KEY.decode()
-    if reply == 1:
+        reply, value = server.ask([("EXISTS", POSITION_KEY), ("GET", POSITION_KEY)])
+    key = POSITION_KEY.decode()
+    if reply == 1 and value != PROMOTED:
         raise ClientError(
-            f"{target} is a standby; {verb} into its source, or stop its archive follower and delete the key {key}"
+            f"{target} is a standby; {verb} into its source, or promote it with `SET {key} {PROMOTED.decode()}`"
         )
     if error_code(reply) in ("NOPERM", "MOVED"):
         warn(f"cannot tell whether {target} is a standby, because `EXISTS {key}` fails: {reply}")

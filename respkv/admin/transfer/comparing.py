@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import hiredis
 
+from respkv.acl.standby import POSITION_KEY
 from respkv.admin.client import ClientError, error_code, parse_info
 from respkv.admin.transfer import OnProgress, definitions
 from respkv.admin.transfer.data_types import TRANSFER_TYPES
@@ -58,8 +59,15 @@ def differences(
 ) -> Iterator[tuple[int, bytes, str]]:
     """Yields `(database, key, reason)` for each key that differs between the sources and the target.
 
-    `sources` is one server, or all masters of a Redis Cluster. Raises ClientError.
+    `sources` is one server, or all masters of a Redis Cluster. A standby's position is no data. Raises ClientError.
     """
+    found = _differences(sources, target, on_progress, only_database)
+    return (each for each in found if each[:2] != (0, POSITION_KEY))
+
+
+def _differences(
+    sources: Sequence[Pipeline], target: Pipeline, on_progress: OnProgress, only_database: int | None
+) -> Iterator[tuple[int, bytes, str]]:
     counts, done = [databases(source, only_database) for source in sources], 0
     total = sum(sum(each.values()) for each in counts)
     for database in sorted(databases(target, only_database).keys() | {number for each in counts for number in each}):
