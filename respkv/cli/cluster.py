@@ -21,9 +21,9 @@ from respkv.cli.cluster_files import (
     ClusterFlags,
     check_directory,
     checked_host,
+    ignored_engine,
     node_files,
     rejects_remote_clients,
-    report_ignored_engine,
     within,
     write,
 )
@@ -49,7 +49,7 @@ NODES_DEFAULT: Final = 3
 def run(directory: Path, flags: ClusterFlags, tunables: Tunables = DEFAULT_TUNABLES, *, init_only: bool = False) -> int:
     """Creates missing configuration files and runs the nodes until a signal arrives. Returns the exit status.
 
-    With `init_only`, it returns after creating the files.
+    With `init_only`, it returns after creating the files, with 1 if existing ones override a flag.
     """
     if flags.engine is not None:
         require_installed("--engine", flags.engine)
@@ -71,9 +71,10 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables = DEFAULT_TUNAB
         sentinel_port = _checked_first_port("--sentinel-port", flags.sentinel_port, founding)
     cluster = founding if changed is None else _as_changed(founding, changed)
     metrics_port = _first_metrics_port(flags.metrics_port, existing, cluster, sentinel_port)
-    for line in _ignored_flags(flags, dataclasses.replace(cluster, shards=founding.shards), sentinel_port):
+    conflicts = _ignored_flags(flags, dataclasses.replace(cluster, shards=founding.shards), sentinel_port)
+    conflicts += ignored_engine(flags, existing.values())
+    for line in conflicts:
         print_error(line)
-    report_ignored_engine(flags, existing.values())
     for name, config in founders.items():
         if changed is None and config.cluster != founding:
             raise ConfigError(str(directory / name / "respkv.toml"), "its [cluster] table differs from node-1's")
@@ -95,7 +96,7 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables = DEFAULT_TUNAB
         )
     if init_only:
         print(printable(f"{directory}: {describe_cluster(cluster)}"))
-        return 0
+        return int(bool(conflicts) or flags.metrics_port not in (None, metrics_port))
     if ignored := ignored_variables():
         say(f"ignoring variables that each node's own file sets: {', '.join(ignored)}")
     nodes = {directory / name: config for name, config in configs.items()}

@@ -54,10 +54,11 @@ def checked_host(flag: str, host: str) -> str:
     return host
 
 
-def report_ignored_engine(flags: ClusterFlags, configs: Iterable[Config]) -> None:
-    """Prints a message if `--engine` conflicts with the existing `configs`, which take precedence."""
+def ignored_engine(flags: ClusterFlags, configs: Iterable[Config]) -> list[str]:
+    """Returns a message if `--engine` conflicts with the existing `configs`, which take precedence."""
     if flags.engine is not None and any(config.engine != flags.engine for config in configs):
-        print_error("--engine is ignored: it applies only to a new directory; see `respkv convert --help`")
+        return ["--engine is ignored: it applies only to a new directory; see `respkv convert --help`"]
+    return []
 
 
 def check_directory(directory: Path) -> None:

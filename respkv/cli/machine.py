@@ -55,7 +55,7 @@ _HEADER: Final = """\
 def run(directory: Path, flags: ClusterFlags, tunables: Tunables, *, init_only: bool = False) -> int:
     """Generates the processes' configuration files and runs them until a signal arrives. Returns the exit status.
 
-    With `init_only`, it returns after generating the files.
+    With `init_only`, it returns after generating the files, with 1 if existing ones override a flag.
     """
     check_supported("--processes")
     if flags.nodes is not None:
@@ -75,8 +75,9 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables, *, init_only: 
             port = within("--metrics-port", flags.metrics_port, 0, 0, 65535)
             machine = Machine(file, {**os.environ, options()["metrics-port"].variable: str(port)})
         suggest_node(machine.config)
-        if not is_new:
-            _report_ignored_flags(flags, machine.config)
+        conflicts = [] if is_new else _ignored_flags(flags, machine.config)
+        for line in conflicts:
+            print_error(line)
         numbers, removed = _processes(directory, machine, requested)
         for number, content in machine.process_files(numbers, usable_bytes()).items():
             cluster_files.write(directory / f"node-{number}" / "respkv.toml", content)
@@ -91,7 +92,7 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables, *, init_only: 
             )
         if init_only:
             print(printable(f"{file}: {_describe_count(len(numbers))} on port {machine.config.shared_port}"))
-            return 0
+            return int(bool(conflicts) or 0 < requested < len(numbers))
         if not any(map(running_pid, configs)):
             _check_shared_port(machine.config)
         return MachineSupervisor(configs, machine.config, removed, environ, tunables).run()
@@ -160,8 +161,8 @@ def _check_shared_port(config: Config) -> None:
         raise ConfigError("shared-port", f"another server listens on {address}: stop it, or choose another port")
 
 
-def _report_ignored_flags(flags: ClusterFlags, config: Config) -> None:
-    """Prints a message for each flag that conflicts with the existing file, which takes precedence."""
+def _ignored_flags(flags: ClusterFlags, config: Config) -> list[str]:
+    """Returns a message for each flag that conflicts with the existing file, which takes precedence."""
     founding_hosts = ",".join(dict.fromkeys(node.host for node in config.cluster.nodes))
     known = {
         "--shards": (flags.shards, config.cluster.shards),
@@ -174,10 +175,11 @@ def _report_ignored_flags(flags: ClusterFlags, config: Config) -> None:
         "--hosts": (None if flags.hosts is None else ",".join(_founding_hosts(flags.hosts)), founding_hosts),
         "--join": (flags.join, config.join),
     }
-    for flag, (asked, actual) in known.items():
-        if asked is not None and asked != actual:
-            print_error(f"{flag} is ignored: it applies only to a new directory, and {FILE} has {actual or 'none'}")
-    cluster_files.report_ignored_engine(flags, [config])
+    return [
+        f"{flag} is ignored: it applies only to a new directory, and {FILE} has {actual or 'none'}"
+        for flag, (asked, actual) in known.items()
+        if asked is not None and asked != actual
+    ] + cluster_files.ignored_engine(flags, [config])
 
 
 # -- the first start

@@ -265,7 +265,7 @@ def test_later_runs_keep_the_existing_config_and_report_ignored_flags(
     assert main(argv) == 0
     before = [file.read_bytes() for file in sorted(tmp_path.rglob("*.toml"))]
     hosts, others = ",".join(["127.0.0.1"] * 3), ",".join(["127.0.0.2"] * 3)
-    assert main([*argv, "--nodes", "5", "--port", "7001", "--hosts", "127.0.0.2"]) == 0
+    assert main([*argv, "--nodes", "5", "--port", "7001", "--hosts", "127.0.0.2"]) == 1
     assert [file.read_bytes() for file in sorted(tmp_path.rglob("*.toml"))] == before
     assert capsys.readouterr().err.splitlines() == [
         "respkv: --nodes is ignored: this directory holds a cluster with 3, not 5",

@@ -113,7 +113,9 @@ def test_later_runs_add_processes_but_never_drop_one(tmp_path: Path, capsys: pyt
     assert init(tmp_path, "--processes", "2") == init(tmp_path, "--processes", "auto") == configs
     assert capsys.readouterr().err == ""
     shutil.rmtree(tmp_path / "node-2")
-    assert init(tmp_path, "--processes", "1", "--shards", "5") == configs
+    for flags in (("--processes", "1"), ("--shards", "5")):
+        assert main(["cluster", str(tmp_path), "--init-only", *flags]) == 1
+    assert init(tmp_path) == configs
     errors = capsys.readouterr().err
     assert "--processes is ignored: this directory holds 2 processes, not 1" in errors
     assert "--shards is ignored" in errors
