@@ -136,8 +136,8 @@ Each line waits for its reply, so load data with --pipe, which sends many
 commands at a time under the same rules. It also reads RESP, and ends with the
 numbers of errors and replies. If the connection breaks, it names the lines that
 may have been applied. It treats these as errors: SUBSCRIBE, MONITOR, a command
-after QUIT, a transaction that WATCH aborts, and a truncated RESP command. A last
-line of text needs no line end. It reads its input to the end, also after QUIT.
+after QUIT, and a truncated RESP command. A last line of text needs no line end.
+It reads its input to the end, also after QUIT.
 
 If --url lists several nodes, the shell stays with the first that is ready, and
 names it on standard error unless it is the first of the list. Give only one
@@ -148,8 +148,9 @@ reconnects with its last login and database, but without MULTI and WATCH. If the
 password has changed, type AUTH. On a terminal, control characters in replies are
 always escaped. The history is in ~/.respkv_history, or RESPKVCLI_HISTFILE.
 
-The exit status is 1 if any reply is or contains an error, the connection
-breaks, or the input is not run to its end. Leaving the prompt gives 0.
+The exit status is 1 if any reply is or contains an error, WATCH aborts a
+transaction, the connection breaks, or the input is not run to its end. Leaving
+the prompt gives 0.
 """
 
 STATUS = """Shows nodes, shards, leaders, replication lag and the running change.
