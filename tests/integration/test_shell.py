@@ -109,6 +109,11 @@ def test_the_input_stops_when_a_prerequisite_fails(shell, wire, lines):
     assert last.endswith("not sent")
 
 
+def test_a_transaction_that_watch_aborts_is_a_failure(shell):
+    status, _, errors = shell(stdin=b"WATCH j\nSET j 1\nMULTI\nSET k 3\nEXEC\n")
+    assert (status, b"line 5: the transaction was not applied" in errors) == (1, True)
+
+
 @pytest.mark.parametrize("command", ["MULTI", "SELECT 9", "WATCH k"])
 def test_the_input_stops_when_the_user_may_not_run_a_prerequisite(shell, wire, command):
     wire.pipeline("SET k 1", "ACL SETUSER me on >pw ~* +del")

@@ -85,7 +85,7 @@ class Batch:
             print_error(f"line {number} was interrupted and may have been applied; the later lines were not sent")
             raise
         self._record(number, reply, is_exec_result=queued is not None and reply.kind == ARRAY)
-        if self._session.is_quiet and queued is not None and reply.kind == NULL:  # nothing else would show it
+        if queued is not None and reply.kind == NULL:
             self._report(number, "the transaction was not applied, because a watched key has changed")
         if prerequisites.has_failed(words, reply, queued):
             raise _Stopped(f"line {number} has failed, and the later lines depend on it, so they were not sent")
