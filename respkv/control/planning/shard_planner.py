@@ -134,8 +134,9 @@ def rebalance(cluster_map: ClusterMap, view: ReportView, *, slots_max: int = MIG
     full = [node for node in cluster_map.node_ids if node not in receivers]
     warnings = [f"{node} gets no replica, because {view.reports[node].no_room}" for node in full]
     if goal == previous and not transfers:
-        line = "; ".join(["slots, replicas and preferred leaders are already balanced", *warnings])
-        return already_done(cluster_map, title, line)
+        if full and even_out_replicas(previous, cluster_map.node_ids, cluster_map.zone_of) != previous:
+            raise Refused(f"the replicas cannot be balanced: {'; '.join(warnings)}")
+        return already_done(cluster_map, title, "slots, replicas and preferred leaders are already balanced")
     _check_transfers(cluster_map, view, goal, transfers)
     lines = [*describe_replica_steps(previous, goal, view), *_describe(transfers)]
     change = Change(title=title, previous=previous, goal=goal, transfers=transfers)

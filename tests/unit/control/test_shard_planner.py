@@ -316,6 +316,16 @@ def test_invalid_and_unsafe_requests_are_refused() -> None:
     assert "100 shards, which is the maximum" in Cluster(1, 100, 1).refusal(add(100))
 
 
+def test_a_rebalance_that_only_a_full_node_prevents_is_refused() -> None:
+    cluster = Cluster(2, 2, 1)
+    cluster.node_fields["n2"] = {"no_room": "its disk is full"}
+    assert REBALANCE(cluster.map, cluster.view).plan.state == "done"
+    topology = cluster.map.topology
+    shards = tuple(replace(shard, replicas=("n1",)) for shard in topology.shards)
+    cluster.map = replace(cluster.map, topology=replace(topology, epoch=2, shards=shards))
+    assert "n2 gets no replica, because its disk is full" in cluster.refusal(REBALANCE)
+
+
 def test_shard_numbers_outlast_the_limit_on_live_shards() -> None:
     cluster = Cluster(1, 1, 1)
     topology = cluster.map.topology
