@@ -67,6 +67,15 @@ def wait_expired(directory: FaultyDirectory, timeline: int) -> None:
 
 
 @pytest.mark.sample(1)
+def test_a_timeline_that_continues_no_other_gets_the_retention_of_the_archive(nodes, directory) -> None:
+    for node, schedule in zip(nodes, (replace(QUICK, retention_s=1e7), QUICK), strict=True):
+        with archiving(directory, node, schedule) as archiver:
+            archiver.wait()
+    assert continued(directory) == {1: [], 2: []}
+    assert [each.logs[-1][1].retention.period_us for each in periods(directory)] == [10**13] * 2
+
+
+@pytest.mark.sample(1)
 def test_it_is_refused_while_the_cluster_is_archived(nodes, directory: FaultyDirectory) -> None:
     production, copy = nodes
     with archiving(directory, production) as first:

@@ -138,8 +138,9 @@ def test_every_command_works_without_linux_calls(tmp_path: Path) -> None:
         commands.run(f"import a.rdb {other_url}")
         commands.run(f"compare 127.0.0.1:{other} {url}")
         wait_until(lambda: commands.succeeds("restore archive --to b.rdb"), "the archive can be restored")
+        commands.run("backup changes archive")
         commands.stop(archiver)
-        for line in ("backup list archive", "backup verify archive", "backup changes archive", f"backup forget {url}"):
+        for line in ("backup list archive", "backup verify archive", f"backup forget {url}"):
             commands.run(line)
         for line in ("keyslot key", "example config", "reset-users data/node-1"):
             commands.run(line)
