@@ -35,6 +35,7 @@ class Applier:
         inflight: InFlightBatches,
         blocked: BlockedClients,
         *,
+        leads: Callable[[], bool],
         wake: Callable[[], None],
         offload: Offload,
         fatal: Callable[[BaseException], None],
@@ -44,6 +45,7 @@ class Applier:
         self._node = node
         self._inflight = inflight
         self._blocked = blocked
+        self._leads = leads
         self._wake = wake
         self._on_deliveries = on_deliveries
         self._chunked_applier = ChunkedApplier(offload, wake, fatal)
@@ -65,6 +67,8 @@ class Applier:
         cached = self._decoded.pop(index, None)
         if command[0] != 0:
             machine.apply_noop(index, term)
+            if self._leads():  # it has executed nothing yet
+                machine.resume_time()
         elif proposal is not None and proposal.columns is not None:
             try:
                 machine.apply(index, term, proposal.now_ms, proposal.columns, proposal.result, is_own=True)
