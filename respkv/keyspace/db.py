@@ -321,6 +321,9 @@ class Database:
     def check_expiry_applied(self, key: bytes) -> None:
         self._db.check_expiry_applied(self._prefix + key)
 
+    def record_all_uses(self, track_usage: Callable[[Usage], None]) -> None:
+        self._db.record_all_uses(track_usage)
+
     def idle_ms(self, key: bytes) -> int:
         return self._db.idle_ms(self._prefix + key)
 

@@ -3,8 +3,8 @@
 The storage engine estimates when each key was last written (`Reader.written_ms`). An idle time may be too short, but
 never too long.
 
-TOUCH and RESTORE IDLETIME are recorded per key, for up to `_NOTES_MAX` keys. Unlike in Redis, other reads do not reset
-this estimate, and replicas may disagree. An LRU policy tracks reads separately (`respkv.keyspace.usage`).
+TOUCH and RESTORE IDLETIME are recorded per key, for up to `_NOTES_MAX` keys. Reads are recorded separately
+(`respkv.keyspace.usage`): under an LRU policy, and from the first request for an idle time on.
 """
 
 from __future__ import annotations
@@ -51,6 +51,10 @@ class IdleTimes:
     def used_ms(self, key: bytes) -> int:
         """When `key`, which must be stored, was last written or recorded as used."""
         return self.used_ms_of([key])[0]
+
+    def noted_ms(self, key: bytes) -> int:
+        """When the last use of `key` was recorded by `note`; 0 if it was not."""
+        return self._notes.get(key, (0, 0))[1]
 
     def used_ms_of(self, keys: list[bytes]) -> list[int]:
         """The `used_ms` of each of `keys`. This is faster than one call per key."""

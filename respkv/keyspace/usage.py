@@ -1,4 +1,4 @@
-"""Tracks how recently or how often keys are used. The data is kept only while `maxmemory-policy` needs it.
+"""Tracks how recently or how often keys are used. The data is kept only for `maxmemory-policy` or OBJECT IDLETIME.
 
 `Recency` records reads; write times are estimated by the storage engine (`respkv.keyspace.idle`). `Frequency` counts
 reads and writes like Redis's LFU: a logarithmic 8-bit counter that is decremented for every `lfu-decay-time` minutes
@@ -25,10 +25,12 @@ class Usage:
     """The base of `Recency` and `Frequency`: one integer per recently used key, in two generations."""
 
     lfu = False
+    complete_since_ms: int | None = None
+    """From when on every use is recorded. None until an idle time is requested, and always for `Frequency`."""
 
     def __init__(self) -> None:
         self.now_ms = 0
-        """The current time in milliseconds. The code that creates this object updates it periodically."""
+        """The current time in milliseconds. The node calls `advance` periodically."""
         self._new: dict[bytes, int] = {}
         self._old: dict[bytes, int] = {}
 
@@ -59,6 +61,9 @@ class Usage:
 
         return noted
 
+    def advance(self, now_ms: int) -> None:
+        self.now_ms = now_ms
+
     def _rotate(self) -> None:
         self._old, self._new = self._new, {}
 
@@ -68,7 +73,40 @@ class Usage:
 
 
 class Recency(Usage):
-    """Records when keys were last read, for the `*-lru` policies."""
+    """Records when keys were last read, for the `*-lru` policies and for idle times."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._rotated_ms = 0
+        self._lag_ms = 0  # the longest time for which `now_ms` has stood still while the record was complete
+
+    def advance(self, now_ms: int) -> None:
+        if self.complete_since_ms is not None:
+            self._lag_ms = max(self._lag_ms, now_ms - self.now_ms)
+        self.now_ms = now_ms
+
+    def begin_complete(self, now_ms: int) -> None:
+        """Declares that every use is recorded from now on, and that earlier ones may be missing."""
+        self.complete_since_ms, self.now_ms, self._lag_ms = now_ms, now_ms, 0
+
+    def forget(self, key: bytes) -> None:
+        self._new.pop(key, None)
+        self._old.pop(key, None)
+
+    def last_possible_use_ms(self, key: bytes, now_ms: int, known_at_ms: int) -> int:
+        """Returns the latest time at which `key` may have been read, or 0 if it has not been since `known_at_ms`."""
+        if self.complete_since_ms is None:
+            return now_ms
+        used_ms = self.used_ms(key)
+        if known_at_ms < self.complete_since_ms:
+            used_ms = max(used_ms, self.complete_since_ms)
+        return used_ms and used_ms + max(self._lag_ms, now_ms - self.now_ms)
+
+    def _rotate(self) -> None:
+        if self.complete_since_ms is not None:  # the uses in the older generation are lost
+            self.complete_since_ms = max(self.complete_since_ms, self._rotated_ms)
+        self._rotated_ms = self.now_ms
+        super()._rotate()
 
     def note(self, key: bytes) -> None:
         if len(self._new) >= GENERATION_MAX:

@@ -63,7 +63,7 @@ class ReadView:
         """How far `now_ms` is ahead of Unix time, to convert times in commands and replies."""
         self.pending_jump: PendingJump | None = None
         self.idle = IdleTimes(engine)
-        self.usage: Usage | None = None  # set while the eviction policy needs it
+        self.usage: Usage | None = None  # set while eviction or idle times need it
         self.suspender = Suspender(now, fetcher=engine.fetcher)
         self._strings = LargeStringCache(engine)
         self.is_ahead = False
@@ -205,14 +205,22 @@ class ReadView:
         if self.batch is None and self._engine.clock_ms < (self._engine.expiry(key) or 0) <= self.now_ms:
             raise ReadNeedsLog
 
+    def record_all_uses(self, track_usage: Callable[[Usage], None]) -> None:
+        """Starts to record every use of a key, for `idle_ms`. `track_usage` hands a new record to the read paths."""
+        if self.usage is None:
+            self.usage = Recency()
+            track_usage(self.usage)
+        if isinstance(self.usage, Recency) and self.usage.complete_since_ms is None:
+            self.usage.begin_complete(self.now_ms)
+
     def idle_ms(self, key: bytes) -> int:
-        """An estimate of how long a live key has been unused (`respkv.keyspace.idle`)."""
+        """How long a live key has certainly been unused (`respkv.keyspace.idle`). It is 0 until `record_all_uses`."""
         if self.batch is not None and (key in self.batch.changes or key not in self.wait_for_engine()):
             return 0
-        used_ms = self.idle.used_ms(key)
-        if isinstance(self.usage, Recency):
-            used_ms = max(used_ms, self.usage.used_ms(key))
-        return max(0, self.now_ms - used_ms)
+        if not isinstance(self.usage, Recency):
+            return 0
+        read_ms = self.usage.last_possible_use_ms(key, self.now_ms, self.idle.noted_ms(key))
+        return max(0, self.now_ms - max(read_ms, self.idle.used_ms(key)))
 
     def frequency(self, key: bytes) -> int | None:
         """The LFU counter of a key (`respkv.keyspace.usage`); None unless the eviction policy is LFU."""

@@ -1,8 +1,8 @@
 """OBJECT and MEMORY USAGE.
 
 OBJECT ENCODING reports the encoding that Redis would choose, not how respkv stores the value. respkv shares no values
-between keys, but OBJECT REFCOUNT reports Redis's reference count for small integers because clients expect it. Idle
-times are estimates.
+between keys, but OBJECT REFCOUNT reports Redis's reference count for small integers because clients expect it. An
+idle time may be too short, but never too long.
 """
 
 from __future__ import annotations
@@ -100,6 +100,7 @@ def object_idletime(db: Db, args: list[bytes], ctx: Context) -> Reply:
         return None
     if isinstance(db.usage, Frequency):
         raise errors.generic(_LFU)
+    db.record_all_uses(ctx.track_usage)
     return db.idle_ms(args[2]) // 1000
 
 

@@ -283,6 +283,7 @@ def _object(call: Call, router: SlotRouter) -> Reply:
     ((key, machine),) = _locate_keys(call, router, call.args[2:])
     if key not in machine.engine:
         raise errors.no_such_key()
+    machine.db.record_all_uses(machine.settings.track_usage)
     db, idle_s, now_ms = machine.db, machine.db.idle_ms(key) // 1000, machine.db.now_ms
     db.now_ms = 0  # also describe a key that has expired but is not yet removed
     try:

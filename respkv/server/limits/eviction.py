@@ -175,7 +175,7 @@ class Evictor(Service):
         self._log_factor, self._decay_minutes = config.lfu_log_factor, config.lfu_decay_minutes or NEVER
         is_limited = config.maxmemory_bytes or config.max_data_bytes
         algorithm = self._policy.rpartition("-")[2]
-        # OBJECT FREQ needs access frequencies even without a limit. OBJECT IDLETIME works without usage records.
+        # OBJECT FREQ needs access frequencies even without a limit.
         self._usage = Frequency if algorithm == "lfu" else Recency if algorithm == "lru" and is_limited else None
         self.poll()
 
@@ -249,14 +249,18 @@ class Evictor(Service):
         self.evicted, self._was_over_s, self._over_since = 0, 0.0, None
 
     def _update_usage_tracking(self) -> None:
-        """Enables the LRU or LFU tracking that the policy needs, and gives it the current time."""
+        """Enables the LRU or LFU tracking that the policy or idle times need, and gives it the current time."""
         for replica in self._replicas:
-            usage = replica.machine.db.usage
-            if (None if usage is None else type(usage)) is not self._usage:
-                usage = None if self._usage is None else self._usage()
+            usage, kind, group = replica.machine.db.usage, self._usage, replica.group
+            if isinstance(usage, Recency) and usage.complete_since_ms is not None:
+                if not group.leader or group.replicator.has_follower_reads:  # other nodes serve reads
+                    usage.begin_complete(replica.machine.time.now_ms())
+                kind = kind or (Recency if group.leader else None)
+            if (None if usage is None else type(usage)) is not kind:
+                usage = None if kind is None else kind()
                 replica.handle.track_usage(usage)
             if usage is not None:
-                usage.now_ms = replica.machine.time.now_ms()
+                usage.advance(replica.machine.time.now_ms())
             if isinstance(usage, Frequency):
                 usage.log_factor, usage.decay_minutes = self._log_factor, self._decay_minutes
 

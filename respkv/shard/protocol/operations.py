@@ -39,7 +39,7 @@ AHEAD_OPS: Final = frozenset(
 )
 """These may run ahead of the entries in flight. All others wait for the log (`respkv.keyspace.ahead`)."""
 VERSION_DIGITS_MAX: Final = 18
-_INSPECTING: Final = frozenset(("exists", "expiretime", "object", "pexpiretime", "pttl", "ttl", "type"))
+_INSPECTING: Final = frozenset(("exists", "expiretime", "memory", "object", "pexpiretime", "pttl", "ttl", "type"))
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,7 +114,7 @@ class LocalState:
         return self._observer is not None
 
     def track_usage(self, usage: Usage | None) -> None:
-        """Records key accesses in `usage` from now on, for an LRU or LFU policy. None stops recording."""
+        """Records key accesses in `usage` from now on, for eviction or idle times. None stops recording."""
         self._usage = usage
         self.refresh()
 

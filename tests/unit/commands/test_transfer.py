@@ -278,19 +278,26 @@ def test_memory_usage_of_collections_is_close_to_their_actual_size(shard: OneSha
             assert shard("MEMORY USAGE large SAMPLES 0") == exact
 
 
+def let_pass(shard: OneShard, seconds: int) -> None:
+    """Advances the time as a node's periodic work does."""
+    shard.db.record_all_uses(lambda _usage: None)
+    assert shard.db.usage is not None
+    shard.db.idle.observe()
+    for _ in range(seconds):
+        shard.db.now_ms += 1000
+        shard.db.usage.now_ms = shard.db.now_ms
+
+
 def test_idle_time_runs_from_the_last_write_or_touch(shard: OneShard) -> None:
     shard("SET k 1")
     shard("SET old 1")
-    shard.db.idle.observe()
-    shard.db.now_ms += 5000
+    let_pass(shard, 5)
     shard("SET k 2")
     assert [shard("OBJECT IDLETIME k"), shard("OBJECT IDLETIME old")] == [0, 5]
-    shard.db.idle.observe()
-    shard.db.now_ms += 20_000
-    shard("GET k")
+    let_pass(shard, 20)
     assert [shard("OBJECT IDLETIME k"), shard("OBJECT IDLETIME old")] == [20, 25]
     assert shard("TOUCH old none") == 1
-    shard.db.now_ms += 3000
+    let_pass(shard, 3)
     assert [shard("OBJECT IDLETIME k"), shard("OBJECT IDLETIME old")] == [23, 3]
     with shard.batch():
         shard.db.set_string(b"k", b"3")
@@ -299,8 +306,7 @@ def test_idle_time_runs_from_the_last_write_or_touch(shard: OneShard) -> None:
 
 def test_restore_sets_the_idle_time(shard: OneShard) -> None:
     assert shard(restore("k", "0", "IDLETIME", "1000")) == OK
-    shard.db.idle.observe()
-    shard.db.now_ms += 5000
+    let_pass(shard, 5)
     assert shard("OBJECT IDLETIME k") == 1005
     assert shard("INCRBYFLOAT none 1") == b"1"
     assert shard("SET k 1") == OK
@@ -310,9 +316,8 @@ def test_restore_sets_the_idle_time(shard: OneShard) -> None:
 @pytest.mark.slow
 def test_idle_times_are_never_overestimated_and_take_bounded_memory(shard: OneShard) -> None:
     for second in range(10_000):
-        shard.db.now_ms = NOW_MS + second * 1000
+        let_pass(shard, 1)
         shard(f"SET k{second % 5000} 1")
-        shard.db.idle.observe()
     marks = shard.engine._write_times._marks
     assert all(len(lengths) <= 4097 for lengths, _ in marks.values())
     for number in range(0, 5000, 500):

@@ -63,7 +63,7 @@ def seen(leader: Leader) -> dict[str, Any]:
         "state": leader.digest()[:2],
         "counts": (machine.lookups.hits, machine.lookups.misses),
         "uses": [usage.count(key) for key in (b"n", b"short", b"old", b"new")],
-        "idle": db.idle_ms(b"old"),
+        "idle": db.now_ms - db.idle.used_ms(b"old"),
         "raw": db.is_raw(b"short"),
         "long": db.string_part(b"long", 0, 9),
         "received": (observer.received.copy(), observer.written.copy()),
@@ -103,7 +103,7 @@ def test_all_effects_of_a_run_appear_when_it_is_applied(leader: Leader) -> None:
     assert names == b"keymiss incrby append setrange set expire expired persist keymiss set"
     leader.machine.db.idle.note(b"old", leader.now_ms - 5000, leader.now_ms)
     leader("INCR old")
-    assert leader.machine.db.idle_ms(b"old") == 0
+    assert seen(leader)["idle"] == 0
 
 
 def test_replicas_append_the_records_of_the_leader_regardless_of_clocks_and_randomness(
