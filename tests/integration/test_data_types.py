@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from respkv import cli
+from respkv.acl.standby import POSITION_KEY
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.objects import Archive
-from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
+from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.client import Address
 from respkv.admin.standby.follower import ArchiveFollower
 from respkv.admin.transfer.pipeline import Pipeline
@@ -110,6 +111,10 @@ def test_every_type_survives_restart_migration_export_import_restore_and_standby
             assert not differing(target, expected), "standby"
         archiver.outcome.result()
 
+        assert "is a standby" in run(target, "restore", tmp_path / "archive", "--replace", status=1)
+        send(target, "SET respkv:standby promoted")
+        assert "no difference" in run(target, "compare", f"{HOST}:{source}")
+        run(target, "restore", tmp_path / "archive", "--keep-existing")
         send(target, "FLUSHALL")
         run(target, "restore", tmp_path / "archive")
         assert not differing(target, expected), "restore"

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
-from respkv.admin.backup.restoring import POSITION_KEY
+from respkv.acl.standby import POSITION_KEY
 from respkv.admin.backup.times import format_time, parse_time_us
 from respkv.admin.client import Address
 from respkv.admin.standby.position import StandbyPosition
@@ -248,7 +248,7 @@ class StandbyBank(ArchivedBank):
         self.processes["follower"].terminate()
         assert self.processes["follower"].wait(STOP_S) == 0
         compared = self.try_respkv("compare", _url(self.cluster.nodes[0]), "--url", _url(self.addresses[0]))
-        assert compared.stdout == "respkv:standby (database 0): only at the target\n1 key differs\n", compared.stderr
+        assert compared.returncode == 0, compared.stdout + compared.stderr
         with Connection(self.cluster.port) as source, Connection(self.addresses[0].port) as standby:
             assert standby("FCALL", "version", 0) == source("FCALL", "version", 0) > 0
             if self.has_documents:
