@@ -29,6 +29,7 @@ from urllib.parse import quote
 
 from respkv.admin.client import Address
 from respkv.config import ConfigError, load, options
+from respkv.fileio.disk import make_directory
 from respkv.system import launch
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.tunables import Tunables
@@ -166,7 +167,7 @@ class Server:
         given = {"dir": str(self.directory), **dict(zip(names, map(str, ports), strict=True)), **self._options}
         self._config = load(environ={}, flags=given)
         self.directory = self._config.dir.absolute()  # `~` is expanded, and a later chdir has no effect
-        self.directory.mkdir(parents=True, exist_ok=True)
+        make_directory(self.directory)
         flags, environment = _flags_and_environment(given)
         temporary = str(self.directory) if self._is_temporary else ""
         log = self.directory / LOG

@@ -4,8 +4,7 @@ Every call that modifies the disk goes through a `Disk`, so that tests can injec
 unsynced data. Errors are `OSError`s that name the file. The reads here are those of the storage engine's data files;
 other reads use ordinary file calls.
 
-The umask decides who may read the data and whether the group may write it. Other users can never write: new files have
-at most mode 0644, and new directories 0775.
+New directories are private, whatever the umask. Data files are too, because their directory may exist already.
 
 `replace_file` builds on these calls to write small files atomically and durably.
 """
@@ -14,6 +13,7 @@ from __future__ import annotations
 
 import errno
 import functools
+import math
 import os
 import resource
 import shutil
@@ -29,7 +29,8 @@ from respkv.fileio.reader import AHEAD_BYTES, read_or_zeros
 from respkv.fileio.removal import remove_empty
 from respkv.system import platform
 
-DIRECTORY_MODE: Final = 0o775
+DIRECTORY_MODE: Final = 0o700
+FILE_MODE: Final = 0o600
 _ZEROS = bytes(1 << 20)
 _Call = TypeVar("_Call", bound=Callable[..., None])
 
@@ -88,7 +89,7 @@ class Disk:
     expendable_bytes = 0
     """The size of the files that the node gives up before it runs short of space (`respkv.raft.spool`)."""
 
-    def create(self, path: Path, size_bytes: int = 0, mode: int = 0o644) -> int:
+    def create(self, path: Path, size_bytes: int = 0, mode: int = FILE_MODE) -> int:
         """Creates `path`, which must not exist, with a size of `size_bytes`. Returns a read-write descriptor."""
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
         if size_bytes:
@@ -113,6 +114,11 @@ class Disk:
         """Returns the free space of the file system that holds `directory`."""
         sampled = self.sampled_free_bytes.get(directory)
         return shutil.disk_usage(directory).free if sampled is None else sampled
+
+    def free_inodes(self, directory: Path) -> float:
+        """Returns how many more files the file system can hold. Some, such as Btrfs, have no limit."""
+        status = os.statvfs(directory)
+        return status.f_favail if status.f_files else math.inf
 
     read = staticmethod(os.pread)
     """`read(fd, size_bytes, offset)` reads up to `size_bytes`; it may return fewer bytes than are available."""

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from respkv import Server
 from respkv.cli import main
 from respkv.cli.supervisor import node_environment
 from respkv.config import ConfigError
@@ -105,23 +106,30 @@ def test_a_low_thread_limit_gives_a_one_line_error(
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(
-    ("umask", "directories", "log"), [("000", 0o775, 0o664), ("002", 0o775, 0o664), ("027", 0o750, 0o640)]
-)
-def test_files_follow_the_umask_but_are_never_world_writable(
-    tmp_path: Path, umask: str, directories: int, log: int
-) -> None:
+@pytest.mark.parametrize(("umask", "log"), [("000", 0o664), ("027", 0o640)])
+def test_data_is_private_whatever_the_umask(tmp_path: Path, umask: str, log: int) -> None:
     there = tmp_path / "there"
     there.mkdir()
     there.chmod(0o777)
     file = there / "log"
     with node(tmp_path / "config", before=f"umask {umask};", DIR=str(there / "new" / "data"), LOG_FILE=str(file)):
         found = [path for path in there.rglob("*") if not path.is_socket()]
-        assert {path.stat().st_mode & 0o777 for path in found if path.is_dir()} == {directories}
+        assert {path.stat().st_mode & 0o777 for path in found if path.is_dir()} == {0o700}
+        assert {path.stat().st_mode & 0o777 for path in found if path.suffix == ".data"} == {0o600}
         assert not [path for path in found if path.stat().st_mode & 0o002]
         assert there / "new" / "data" / "respkv.pid" in found
         assert file.stat().st_mode & 0o777 == log
     assert there.stat().st_mode & 0o777 == 0o777
+
+
+def test_the_directories_of_a_cluster_and_of_an_embedded_server_are_private(tmp_path: Path) -> None:
+    umask = os.umask(0)
+    try:
+        assert main(["cluster", str(tmp_path / "cluster"), "--init-only"]) == 0
+        Server(tmp_path / "embedded").stop()
+    finally:
+        os.umask(umask)
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.rglob("*") if path.is_dir()} == {0o700}
 
 
 def test_exceeding_the_file_size_limit_names_the_limit_and_the_file(tmp_path: Path) -> None:

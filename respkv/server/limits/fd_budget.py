@@ -26,7 +26,7 @@ from typing import Final, TypeVar
 
 from respkv.admin.concurrency import QUERIES_IN_FLIGHT, SAMPLES_MAX
 from respkv.config import Config, ConfigError
-from respkv.fileio.disk import Disk
+from respkv.fileio.disk import FILE_MODE, Disk
 from respkv.net.listener import ACCEPTS_PER_ITERATION
 from respkv.net.pending import CLOSING_MAX, PENDING_MAX, PENDING_MIN
 from respkv.storage.opening import count_files
@@ -155,7 +155,7 @@ class FdReserveDisk(Disk):
         while self._spares:
             os.close(self._spares.pop())
 
-    def create(self, path: Path, size_bytes: int = 0, mode: int = 0o644) -> int:
+    def create(self, path: Path, size_bytes: int = 0, mode: int = FILE_MODE) -> int:
         return self._open(partial(super().create, path, size_bytes, mode))
 
     def open(self, path: Path) -> int:
