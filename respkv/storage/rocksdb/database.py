@@ -7,6 +7,7 @@ It avoids these pitfalls of the library:
 - An iterator borrows its upper bound without keeping it alive, and keeps the whole database open until it is freed.
 - A corrupt MANIFEST can send RocksDB into an endless loop (see `manifest`).
 - Unless `column_families` is passed, a reopened database takes its options from its files and gets an 8 MiB cache.
+- Opening writes a file, even for reading, and accepts only a path that is valid UTF-8.
 - Only a `get` of a list releases the GIL. It ignores its read options, and uses those of its `Rdict`.
 - `key_may_exist` reports an empty value if an index block is not cached, and an absent row after an error.
 - Writes, point reads, iterators, opening and checkpoints hold the GIL. RocksDB's write stalls are therefore given
@@ -27,9 +28,10 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import rocksdict
 
+from respkv.fileio.disk import is_out_of_space
 from respkv.storage.errors import Damaged, Failed, Locked, OnDamage, StorageError, ignore_damage
 from respkv.storage.fetching import Fetch, Fetcher, NotCached
-from respkv.storage.rocksdb.files import current_manifest
+from respkv.storage.rocksdb.files import current_manifest, discarding_settings
 from respkv.storage.rocksdb.manifest import RocksManifest
 from respkv.storage.rocksdb.views import Cursor, RowView
 
@@ -154,7 +156,7 @@ class Database:
             self._options.set_max_open_files(open_files_max)
             self._options.set_table_cache_num_shard_bits(0)  # each shard of that cache would keep a file open
             self._options.set_skip_stats_update_on_db_open(True)
-        self._access = rocksdict.AccessType.read_only(False) if read_only else rocksdict.AccessType.read_write()
+        self._is_read_only = read_only
         self._reported_path = reported_path
         self.closed = True
         self.open(path)
@@ -164,9 +166,12 @@ class Database:
         self.path = path
         self.read_manifest()
         try:
-            self._db = rocksdict.Rdict(str(path), self._options, {"default": self._options}, self._access)
-        except Exception as error:  # noqa: BLE001 - rocksdict raises plain `Exception`
-            raise self._translate(error) from None
+            self._db = self._open_rdict()
+        except OSError as error:
+            if not (self._is_read_only and is_out_of_space(error)):
+                raise
+            with discarding_settings(path):
+                self._db = self._open_rdict()
         options = rocksdict.WriteOptions()
         options.disable_wal = True
         self._db.set_write_options(options)
@@ -175,6 +180,13 @@ class Database:
         self._uncached = self._db.get_column_family("default")  # its reads add nothing to the block cache
         self._uncached.set_read_options(read_options)
         self.closed = False
+
+    def _open_rdict(self) -> Any:
+        access = rocksdict.AccessType.read_only(False) if self._is_read_only else rocksdict.AccessType.read_write()
+        try:
+            return rocksdict.Rdict(str(self.path), self._options, {"default": self._options}, access)
+        except Exception as error:  # noqa: BLE001 - rocksdict raises plain `Exception`
+            raise self._translate(error) from None
 
     @property
     def reported_path(self) -> Path:
@@ -382,6 +394,8 @@ class Database:
         text = str(error)
         if isinstance(error, rocksdict.DbClosedError):
             return Failed(f"{self.path} is closed")
+        if isinstance(error, UnicodeEncodeError):
+            return OSError(errno.EILSEQ, "RocksDB needs a path that is valid UTF-8", str(self.path))
         if "lock hold by current process" in text or "While lock file" in text:
             return Locked(self.path)
         matches = [code for code in errno.errorcode if os.strerror(code) in text]

@@ -101,6 +101,18 @@ def linked(store: Path) -> Iterator[Path]:
         yield Path(links)
 
 
+@contextmanager
+def discarding_settings(store: Path) -> Iterator[None]:
+    """Lets `Rdict` open a database on a full disk: the file that it always writes, and we never read, is a device."""
+    file = store / "rocksdict-config.json"
+    file.unlink(missing_ok=True)
+    file.symlink_to(os.devnull)
+    try:
+        yield
+    finally:
+        file.unlink()
+
+
 def is_new(path: Path) -> bool:
     """Whether no database was ever created in the data directory `path`. The guard is created before the database."""
     store = find_store(path)

@@ -375,6 +375,11 @@ def test_a_database_on_a_full_disk_opens_for_reading(tmp_path: Path, monkeypatch
         put(engine, b"0second")
 
 
+def test_a_path_that_is_not_utf8_is_not_corruption(tmp_path: Path) -> None:
+    with pytest.raises(OSError, match="needs a path that is valid UTF-8"):
+        open_rocksdb(tmp_path / os.fsdecode(b"\xff"))
+
+
 def test_a_database_that_a_frozen_view_keeps_alive_opens_for_reading(tmp_path: Path) -> None:
     """A replica reopens its engine when a full disk has space again, whatever is still reading the old one."""
     with open_rocksdb(tmp_path) as engine:
