@@ -50,8 +50,7 @@ def usable_cpus(process: Path = PROCESS) -> int:
 def _innermost(controller: str, process: Path) -> Iterator[tuple[Path, Path]]:
     """Yields the directory of the process's own cgroup in each matching hierarchy, with the hierarchy's mount point."""
     try:
-        lines = (process / "cgroup").read_text().splitlines()
-        mounts = (process / "mountinfo").read_text().splitlines()
+        lines, mounts = _lines(process / "cgroup"), _lines(process / "mountinfo")
     except OSError:
         return
     names = {}
@@ -69,6 +68,11 @@ def _innermost(controller: str, process: Path) -> Iterator[tuple[Path, Path]]:
         # A container that mounts only its own subtree may still see the group's path on the host.
         known = name.is_relative_to(root) and ".." not in name.parts
         yield Path(mount) / (name.relative_to(root) if known else ""), Path(mount)
+
+
+def _lines(file: Path) -> list[str]:
+    """Reads a table of paths, in which only a line feed ends a line."""
+    return os.fsdecode(file.read_bytes()).split("\n")[:-1]
 
 
 @cache

@@ -12,6 +12,7 @@ from respkv.admin.backup.nodes import Connections, send_report
 from respkv.admin.backup.objects import ArchiveError
 from respkv.admin.backup.run import STALL_S, Run
 from respkv.admin.client import ClientError, is_transient
+from respkv.printable import printable
 from respkv.shard.protocol.backup import ArchiverReport
 
 _REPORT_INTERVAL_S: Final = 1.0
@@ -59,8 +60,8 @@ class Reporter:
                 run=self._run_id,
                 restorable_ms=self.restorable_us // 1000,
                 indexes=indexes,
-                problem=run.problem,
-                destination=str(run.archive.destination),
+                problem=printable(run.problem),
+                destination=printable(run.archive.destination),
             )
             errors = send_report(run.members, self._connections, history, report)
             failures = [error for error in errors if error is not None]

@@ -15,6 +15,7 @@ from respkv.node.identity import manifest
 from respkv.node.identity.manifest import Manifest, WrongDirectory
 from respkv.node.recovery.corrupt_replicas import Loss, assess
 from respkv.node.recovery.slot_state import SlotState, SlotSummary, open_data
+from respkv.printable import printable
 from respkv.raft import identity, journal_reader
 from respkv.raft.configuration import UNKNOWN, ConfigurationHistory, Indexed
 from respkv.raft.log import ShardLog, VoterStatus
@@ -156,7 +157,9 @@ def read_contents(directory: Path, topology: Topology, *, verifies: bool = False
         tombstones = journal_reader.read_tombstones(directory / "journal")
     except JournalCorrupt as error:
         logs, tombstones = journal_reader.read_logs(directory / "journal", journal_reader.read_prefix)[0], {}
-        problems.append(f"the journal is corrupt, so only the data files and its intact start count ({error})")
+        problems.append(
+            f"the journal is corrupt, so only the data files and its intact start count ({printable(error)})"
+        )
     known = identity.read(directory / "journal") or identity.Incarnations("", {})
     replicas = {}
     for shard, map_epoch in enumerate(each.slot_epoch for each in topology.shards):
@@ -166,7 +169,7 @@ def read_contents(directory: Path, topology: Topology, *, verifies: bool = False
         try:
             replica = _read_replica(path, shard_log, known.configurations.get(shard, UNKNOWN), map_epoch)
         except Damaged as error:
-            problems.append(f"its replica of shard {shard} is unusable ({error})")
+            problems.append(f"its replica of shard {shard} is unusable ({printable(error)})")
             continue
         if replica.is_intact or replica.index > 1:
             replicas[shard] = replica

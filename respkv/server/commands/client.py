@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from functools import partial
 
@@ -185,7 +186,7 @@ def _with_current_command(call: Call, held: Buffers) -> Buffers:
 def client_kill(call: Call, router: SlotRouter, clients: ClientRegistry, access: Access) -> Reply:
     if len(call.args) == 3:
         for connection in list(clients.values()):
-            if connection.session.address.encode() == call.args[2]:
+            if os.fsencode(connection.session.address) == call.args[2]:
                 _kill(call, connection)
                 return OK
         raise errors.no_such_client()

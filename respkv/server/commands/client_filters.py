@@ -5,6 +5,7 @@ As in Valkey, each filter is a keyword and a value, and the prefix `NOT-` negate
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
@@ -25,9 +26,9 @@ _TYPES: Final = {
 }  # fmt: skip
 _FLAGS: Final = frozenset("AbBcdeEiIMNOPrRStTuUx")  # all of Redis's flags, including those that respkv never sets
 _STRING_FIELDS: Final[dict[bytes, Callable[[Connection], bytes]]] = {
-    b"ADDR": lambda connection: connection.session.address.encode(),
-    b"LADDR": lambda connection: connection.session.local_address.encode(),
-    b"IP": lambda connection: connection.session.address.rpartition(":")[0].encode(),
+    b"ADDR": lambda connection: os.fsencode(connection.session.address),
+    b"LADDR": lambda connection: os.fsencode(connection.session.local_address),
+    b"IP": lambda connection: os.fsencode(connection.session.address.rpartition(":")[0]),
     b"NAME": lambda connection: connection.session.name,
     b"USER": lambda connection: connection.session.user.name,
     b"LIB-NAME": lambda connection: connection.session.lib_name,

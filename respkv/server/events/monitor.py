@@ -6,6 +6,7 @@ As in Redis, administrative commands and commands rejected before execution are 
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -64,7 +65,7 @@ def monitor_line(unix_us: int, database: int, address: str, args: Sequence[bytes
     """Formats a MONITOR line as Redis does: `1339518083.107412 [0 127.0.0.1:60866] "keys" "*"`."""
     seconds, micros = divmod(unix_us, 1_000_000)
     words = b" ".join(b'"%b"' % escaped(arg) for arg in args)
-    return b"%d.%06d [%d %b] %b" % (seconds, micros, database, address.encode(), words)
+    return b"%d.%06d [%d %b] %b" % (seconds, micros, database, os.fsencode(address), words)
 
 
 # Also matches misspelled names, and those that CONFIG SET rejects.

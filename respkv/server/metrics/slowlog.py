@@ -5,6 +5,7 @@ As in Redis, an entry has at most 32 arguments of at most 128 bytes each, with s
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from collections.abc import Sequence
 from itertools import islice
@@ -43,7 +44,7 @@ class Slowlog:
         self._entries = deque(self._entries, maxlen=length_max)
 
     def add(self, args: Sequence[bytes], seconds: float, address: str, name: bytes) -> None:
-        entry = Entry(self._next, int(self._unix_s()), int(seconds * 1e6), trimmed(args), address.encode(), name)
+        entry = Entry(self._next, int(self._unix_s()), int(seconds * 1e6), trimmed(args), os.fsencode(address), name)
         self._next += 1
         self._entries.append(entry)
 

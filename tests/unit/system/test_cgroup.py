@@ -44,6 +44,13 @@ def test_the_smallest_cgroup_limit_applies(
     assert usable_bytes(tmp_path) == expected
 
 
+def test_the_name_of_a_mount_may_have_any_bytes(tmp_path: Path) -> None:
+    lay_out(tmp_path, "0::/\n", V2, {"memory.max": "1048576"})
+    with (tmp_path / "mountinfo").open("ab") as table:
+        table.write(b"40 23 0:40 / /media/\xe9t\xe9\r\x1c rw - vfat /dev/sdb1 rw\n")
+    assert usable_bytes(tmp_path) == 1 << 20
+
+
 V1_CPU = "35 32 0:32 / {tmp}/cg rw,relatime - cgroup cgroup rw,cpu,cpuacct\n"
 
 
