@@ -249,6 +249,11 @@ class Journal:
         """Whether records are buffered because the disk had no space for them."""
         return self._no_space is not None
 
+    @property
+    def full_errno(self) -> int | None:
+        """The number of the error that has made the journal full, or None if it is not."""
+        return None if self._no_space is None else self._no_space.errno
+
     def retry(self) -> bool:
         """Writes the records of a full journal if there is space now. Returns whether it did; the caller then syncs."""
         if self._no_space is None or self._failed:
@@ -361,6 +366,10 @@ class Journal:
     def segments(self) -> list[Segment]:
         """The segments in use, oldest first."""
         return list(self._files.segments)
+
+    @property
+    def active_segment(self) -> Segment:
+        return self._files.segments[-1]
 
     def rewrite(self) -> bool:
         """Replaces all segments with a fresh one, from memory, and blocks until that is durable.

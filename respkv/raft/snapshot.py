@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import structlog
 
@@ -204,14 +204,28 @@ class _Incoming:
         return self.position == len(self.lengths)
 
 
+class NoSpace(NamedTuple):
+    """A snapshot of `size_bytes` that did not fit.
+
+    Attributes:
+        error: that of the disk, unless the reported free space was too small.
+        written_bytes: how much had been written before that error; None if the files could not even be created.
+    """
+
+    size_bytes: int
+    error: OSError | None = None
+    written_bytes: int | None = None
+
+
 class SnapshotReceiver:
     """Receives one snapshot at a time into `directory`.
 
     `install(index, term)` is called when the snapshot is complete and synced. If it returns true, the installation
     continues in the background and ends with `report_install` or `refuse_install`. Until then the installer owns the
     directory, and new transfers are refused. `available_bytes` returns how much may still be written. It is called
-    repeatedly during a transfer, because other writers use the disk too. `on_no_space` is called with the size of a
-    snapshot that is refused for lack of space.
+    repeatedly during a transfer, because other writers use the disk too.
+
+    `on_no_space` is called with each snapshot that is refused for lack of space or inodes.
     """
 
     def __init__(
@@ -222,7 +236,7 @@ class SnapshotReceiver:
         send: Callable[[str, Message], bool],
         install: Callable[[int, int], bool | None],
         available_bytes: Callable[[], float] = lambda: math.inf,
-        on_no_space: Callable[[int], None] = lambda _size_bytes: None,
+        on_no_space: Callable[[NoSpace], None] = lambda _refusal: None,
     ) -> None:
         self._shard = shard
         self._directory = directory
@@ -302,7 +316,7 @@ class SnapshotReceiver:
         try:
             self._disk.write(fd, data, offset)
         except OSError as error:
-            self._refuse_for(error, incoming)
+            self._refuse_for(error, incoming, written_bytes=sum(incoming.lengths[:position]) + offset)
             return
         platform.start_writeback(fd, offset, len(data))  # so that no sync, including the journal's, waits for a burst
         incoming.received += 1
@@ -358,10 +372,10 @@ class SnapshotReceiver:
         available = self._available_bytes()
         if needed_bytes > available:
             self._refuse(incoming, f"{needed_bytes} more bytes are needed, but only {max(0, available)} are available")
-            self._on_no_space(sum(incoming.lengths))
+            self._on_no_space(NoSpace(sum(incoming.lengths)))
         return needed_bytes <= available
 
-    def _refuse_for(self, error: OSError, incoming: _Incoming) -> None:
+    def _refuse_for(self, error: OSError, incoming: _Incoming, written_bytes: int | None = None) -> None:
         """Refuses the transfer if `error` is a lack of space or descriptors, and raises it otherwise.
 
         Sync errors never come here: it is unknown what a failed sync lost, so they always propagate.
@@ -370,7 +384,7 @@ class SnapshotReceiver:
             raise error
         self._refuse(incoming, str(error))
         if is_out_of_space(error):
-            self._on_no_space(sum(incoming.lengths))
+            self._on_no_space(NoSpace(sum(incoming.lengths), error, written_bytes))
 
     def _refuse(self, incoming: _Incoming, reason: str) -> None:
         log.warning("snapshot_refused", shard=self._shard, peer=incoming.peer, reason=reason)

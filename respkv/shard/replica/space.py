@@ -45,6 +45,9 @@ class SpaceGuard:
         engine: returns the replica's current storage engine.
         reopen: closes that engine without a sync, and makes the replica use its files again.
         fatal: stops the node.
+
+    Attributes:
+        errno: the number of the disk error that has caused `lacks_space`, if any.
     """
 
     def __init__(
@@ -58,6 +61,7 @@ class SpaceGuard:
         reopen: Callable[[], None],
         fatal: Callable[[BaseException], None],
     ) -> None:
+        self.errno: int | None = None
         self._group = group
         self._handle = handle
         self._journal = journal
@@ -80,25 +84,25 @@ class SpaceGuard:
         """Whether the replica is halted, or has not caught up since a snapshot did not fit."""
         return self._group.is_halted or (self._has_refused_snapshot and self._group.follower.is_behind)
 
-    def on_snapshot_refused(self) -> None:
+    def on_snapshot_refused(self, error: OSError | None) -> None:
         """Handles a snapshot that does not fit. The log then stands still, even if the replica is not halted."""
         follower = self._group.follower
-        self._has_refused_snapshot = True
+        self._has_refused_snapshot, self.errno = True, self.errno if error is None else error.errno
         if not follower.is_behind:
             follower.is_behind = True
             self._handle.stop_following_log()
 
     def on_error(self, error: BaseException) -> None:
         """Handles an error of the storage engine: halts the replica if the disk is full, and else stops the node."""
-        if is_out_of_space(error):
+        if isinstance(error, OSError) and is_out_of_space(error):
             self._fail_engine(error)
         elif not (self.has_engine_failed and isinstance(error, Failed)):
             self._fatal(error)
 
-    def _fail_engine(self, error: BaseException) -> None:
+    def _fail_engine(self, error: OSError) -> None:
         if self.has_engine_failed:
             return
-        now, self._failed = self._now(), self._engine()
+        now, self._failed, self.errno = self._now(), self._engine(), error.errno
         has_recurred = now - self._reopened_at < REOPEN_BACKOFF_MAX_S
         self._backoff_s = min(2 * self._backoff_s, REOPEN_BACKOFF_MAX_S) if has_recurred else PROBE_EVERY_S
         self._reopen_at = now + self._backoff_s
@@ -128,6 +132,8 @@ class SpaceGuard:
             self._resume()
         elif not group.is_halted:
             self._halt("the journal is full" if is_journal_full else "the disk is nearly full")
+        if not (self.lacks_space or self.has_engine_failed):
+            self.errno = None
 
     @property
     def _awaits_snapshot(self) -> bool:
