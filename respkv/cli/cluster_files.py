@@ -13,7 +13,7 @@ from respkv.cli.ownership import acting_as_owner
 from respkv.config import Config, ConfigError, parsing
 from respkv.config.values import HOST
 from respkv.fileio.disk import make_directory, replace_file
-from respkv.node import layout
+from respkv.node import layout, redis_files
 from respkv.suggestions import suggest
 
 REPLICAS_DEFAULT: Final = 3
@@ -62,10 +62,12 @@ def ignored_engine(flags: ClusterFlags, configs: Iterable[Config]) -> list[str]:
 
 
 def check_directory(directory: Path) -> None:
-    """Raises ConfigError if a cluster in `directory` would start empty and hide the data of a single node."""
+    """Raises ConfigError if a cluster in `directory` would start empty and hide the data of a node or of Redis."""
     if problem := layout.describe_part(directory):
         raise ConfigError(str(directory), problem)
     if not layout.is_data_directory(directory):
+        if not layout.nodes_in(directory) and (problem := redis_files.describe(directory)):
+            raise ConfigError(str(directory), problem)
         return
     if layout.nodes_in(directory):
         print_error(f"{directory} also holds the data of a single node, which this cluster does not serve")
@@ -99,5 +101,7 @@ def write(path: Path, content: str) -> None:
         with acting_as_owner(path.parent if path.parent.exists() else path.parent.parent):
             make_directory(path.parent)
             replace_file(path, content.encode())
+    except UnicodeEncodeError:
+        raise ConfigError(str(path), "a path or option is not valid UTF-8, which a TOML file requires") from None
     except OSError as error:
         raise ConfigError(str(path), error.strerror or str(error)) from None

@@ -15,6 +15,7 @@ from typing import Final
 import structlog
 
 from respkv.config import Config, machine
+from respkv.node import redis_files
 from respkv.node.identity import stamps
 from respkv.node.identity.manifest import WrongDirectory
 from respkv.storage import opening
@@ -58,6 +59,8 @@ def check_for_node(config: Config) -> None:
         )
     if problem := describe_part(directory):
         raise WrongDirectory(f"{directory} {problem}. Its data is unchanged.")
+    if not is_data_directory(directory) and (problem := redis_files.describe(directory)):
+        raise WrongDirectory(f"{directory} {problem}.")
     if nodes := nodes_in(directory):
         one_node = suggest("server", "--config", nodes[0] / "respkv.toml")
         remedy = f"Run {suggest('cluster', directory)}, or for one node {one_node}."

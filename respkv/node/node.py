@@ -3,8 +3,8 @@
 Startup locks and reads the journal, opens the metrics port, opens each shard's storage, joins the Raft groups, and
 listens for peers and then for clients. A graceful shutdown (SHUTDOWN, or a signal: see `Node.on_signal`) stops
 listening, transfers leadership, completes the commands in flight, and closes everything in reverse order. After an
-error that leaves the state untrustworthy (a failed fdatasync, an exception while applying a Raft entry) the process
-exits immediately with status 1.
+error that leaves the state untrustworthy (a failed fdatasync, deleted files, an exception while applying a Raft entry)
+the process exits immediately with status 1.
 """
 
 from __future__ import annotations
@@ -33,13 +33,14 @@ from respkv.fileio.disk import is_out_of_space
 from respkv.histogram import Histogram
 from respkv.log import set_level
 from respkv.net import tls
-from respkv.node import engines, journal_sync, redis_files, standalone, startup
+from respkv.node import deletion, engines, journal_sync, redis_files, standalone, startup
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, DataDirectory, Environment, NodeCore
 from respkv.node.credential_reload import CertificateReloader, SecretReloader
 from respkv.node.directory_watch import DirectoryWatch
 from respkv.node.heap import free_closed_engines, free_unused_documents
 from respkv.node.identity import manifest
 from respkv.node.identity.claims import State
+from respkv.node.journal_sync import SyncDone
 from respkv.node.listeners import ClientListeners
 from respkv.node.own_address import with_routed_addresses
 from respkv.node.recovery.start import prepare_directory
@@ -68,6 +69,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 STOP_S = 5.0
+FILES_CHECK_S = 0.1
 JOIN_S = 4.0  # peers redial at least once a second
 TRIM_PASSES = 40  # the minimum number of maintenance passes between two heap trims
 QUIET_COMMANDS = 100  # with fewer commands per maintenance pass, few clients notice the pause of a heap trim
@@ -131,7 +133,6 @@ class Node:
             OSError or one of `_CANNOT_START`: with a message for the operator.
         """
         config = self.config
-        redis_files.warn_if_not_loaded(config)
         if not config.huge_pages:
             platform.disable_huge_pages()
         with self._progress.loading():
@@ -141,6 +142,7 @@ class Node:
             self._worker = Worker(self._loop, "maintenance")
             self._certificates = CertificateReloader(self.live, self._use_tls)
             self.core = core = self._make_core(directory)
+        self._refuse_beside_redis_files()
         self.live.watch(core.peers.use_secrets)
         self.live.guard(core.peers.check_tls)
         startup.warn_about_cluster(config, core.topology)
@@ -159,6 +161,7 @@ class Node:
         _tune_garbage_collector()
         if self._is_on_fuse:
             self._keep_running(self._directory.run())
+        self._keep_running(self._watch_files())
         self._keep_running(self._tick())
         self._keep_running(self._maintain())
         self._keep_running(SecretReloader(self.live).run())
@@ -217,7 +220,7 @@ class Node:
             disk=self._disk,
             worker=self._worker,
             fetch_pool=self._fetch_pool,
-            make_syncer=lambda done: Syncer(self._loop, done, self._disk.sync, self._record_fsync, clock=self._clock),
+            make_syncer=self._make_syncer,
             make_peers=self._make_peers,
             on_start_step=self._progress.begin,
             has_tls_reload_failed=self._certificates.has_failed,
@@ -248,6 +251,25 @@ class Node:
             clock=self._clock,
             tunables=self._tunables,
         )
+
+    def _make_syncer(self, done: SyncDone) -> Syncer:
+        def checked(sequence: int, error: BaseException | None) -> None:
+            try:
+                if not self._is_on_fuse and self.core.scheduler.is_running:  # a lookup on FUSE may block
+                    deletion.check_after_sync(self.core.journal)
+            except deletion.FilesDeleted as deleted:
+                self.fatal(deleted)
+            done(sequence, error)
+
+        return Syncer(self._loop, checked, self._disk.sync, self._record_fsync, clock=self._clock)
+
+    def _refuse_beside_redis_files(self) -> None:
+        try:
+            redis_files.refuse_if_empty(self.config.dir, self.core.replicas.values())
+        except manifest.WrongDirectory:
+            self.core.close()
+            self._remove_pid()
+            raise
 
     async def _join_or_refuse(self) -> None:
         """Waits until this node has joined an existing cluster, if it is empty and must not create one.
@@ -323,6 +345,12 @@ class Node:
             await self._directory.responds()
             self.core.maintain()
 
+    async def _watch_files(self) -> None:
+        while True:
+            await self._directory.responds()
+            deletion.check(self.core.journal, self.core.replicas.values())
+            await asyncio.sleep(MAINTENANCE_S if self._is_on_fuse else FILES_CHECK_S)
+
     async def _watch_users(self) -> None:
         server = self.core.server
         resets = ResetRequests(self.config.dir, server.access, server.shared_users, self._clock)
@@ -364,6 +392,8 @@ class Node:
         if isinstance(error, (manifest.WrongDirectory, ConfigError)):
             _log_cannot_start(error)
             self._remove_pid()
+        elif isinstance(error, deletion.FilesDeleted):
+            log.critical("node_failed", error=str(error))
         else:
             log.critical("node_failed", error=f"{type(error).__name__}: {error}", exc_info=error)
         os._exit(1)

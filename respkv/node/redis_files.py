@@ -1,41 +1,43 @@
-"""Finds Redis RDB and AOF files in a new data directory. A node does not load them, so it logs how to import them."""
+"""Keeps a node from serving an empty database beside Redis's RDB and append-only files, which it does not load.
+
+A node that holds keys ignores such files: they have been imported, or are an export.
+"""
 
 from __future__ import annotations
 
 import os
-import shlex
+from collections.abc import Collection
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-import structlog
+from respkv.node.identity.manifest import WrongDirectory
+from respkv.suggestions import suggest
 
-from respkv.config import Config
-
-log = structlog.get_logger()
+if TYPE_CHECKING:
+    from respkv.shard.replica.replica import Replica
 
 _LOGS: Final = ("*/*.aof.manifest", "*.aof.manifest", "*.aof")
 _SNAPSHOTS: Final = ("*.rdb", "*.rdb.gz")
 
 
-def find(directory: Path) -> list[Path]:
+def describe(directory: Path) -> str | None:
+    """Returns the error for an empty database in `directory`, or None if Redis has no files there."""
+    if not (found := _find(directory)):
+        return None
+    return (
+        f"holds Redis's data ({', '.join(path.name for path in found)}), which respkv does not load at startup. Start"
+        f" it with another directory, and run {suggest('import', found[0])}. If you do not need that data, move it away"
+    )
+
+
+def refuse_if_empty(directory: Path, replicas: Collection[Replica]) -> None:
+    """Raises WrongDirectory if a starting node's `replicas` are known to have no keys, and Redis's files are there."""
+    if replicas and all(replica.is_empty for replica in replicas) and (problem := describe(directory)):
+        raise WrongDirectory(f"{directory} has no keys of its own, and {problem}.")
+
+
+def _find(directory: Path) -> list[Path]:
     """Returns the append-only logs, which Redis prefers when it starts, and then the RDB files."""
     found = [path for pattern in (*_LOGS, *_SNAPSHOTS) for path in sorted(directory.glob(pattern))]
     found = [path for path in found if not path.name.startswith("temp-") and not path.match("*.aof.[0-9]*")]
     return [path.parent if path.parent != directory else path for path in found if os.path.isfile(path)]  # noqa: PTH113 - never raises
-
-
-def warn_if_not_loaded(config: Config) -> None:
-    """Warns of each RDB or AOF file in a data directory that has no shards yet. Call it before creating the shards."""
-    paths = [] if any(config.dir.glob("shard-*/")) else find(config.dir)
-    if not paths:
-        return
-    from respkv.admin.client import Address  # an ordinary start does not load the client
-
-    address = Address.local(config.bind_addresses[0], config.port)
-    url = f"rediss://{address}" if config.port == config.tls_port else str(address)
-    for path in paths:
-        log.warning(
-            "redis_data_not_loaded",
-            file=str(path),
-            remedy=shlex.join(("respkv", "import", str(path.absolute()), "--url", url)),
-        )

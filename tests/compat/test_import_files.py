@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import respkv
+from respkv import ServerError
 from respkv.admin.transfer.comparing import differences
 from tests.compat.import_sources import PROGRAMS, WAIT_S, Connection, Sources
 from tests.support.cluster import ROOT, wait_until
@@ -285,14 +286,9 @@ def test_an_import_fails_if_the_target_evicts_keys(sources: Sources) -> None:
         assert "the copy is incomplete, because the target has evicted" in output
 
 
-def test_files_of_redis_in_a_new_data_directory_are_named(sources: Sources) -> None:
+def test_files_of_redis_in_a_new_data_directory_are_refused(sources: Sources) -> None:
     old = sources.server(*AOF)
     run(old, "SET a 1; SAVE")
     directory = directory_of(old)
-    with embedded_server(directory) as server:
-        log = (directory / "respkv.log").read_text()
-        for name in ("appendonlydir", "dump.rdb"):
-            assert f"respkv import {directory / name} --url 127.0.0.1:{server.port}" in log
-    (directory / "respkv.log").unlink()
-    with embedded_server(directory):
-        assert "redis_data_not_loaded" not in (directory / "respkv.log").read_text()
+    with pytest.raises(ServerError, match=r"holds Redis's data \(appendonlydir, dump.rdb\)"):
+        embedded_server(directory)

@@ -57,6 +57,19 @@ def test_a_node_refuses_a_cluster_and_the_parts_of_a_data_directory(root: Path, 
         prepare_directory(load(environ={}, flags={"dir": str(root / name)}))
 
 
+@pytest.mark.parametrize("file", ["dump.rdb", "appendonly.aof", "appendonlydir/appendonly.aof.manifest"])
+def test_no_new_database_hides_the_data_of_redis(tmp_path: Path, file: str) -> None:
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).touch()
+    before, remedy = set(tmp_path.rglob("*")), f"respkv import {tmp_path / Path(file).parts[0]}`"
+    for flags in ({}, {"join": "127.0.0.1:1", "cluster-secret": "0f3a9c1d7e5b2486a1c9"}):
+        with pytest.raises(WrongDirectory, match=remedy):
+            prepare_directory(load(environ={}, flags={"dir": str(tmp_path), **flags}))
+    with pytest.raises(ConfigError, match=remedy):
+        cluster.run(tmp_path, ClusterFlags(), init_only=True)
+    assert set(tmp_path.rglob("*")) == before
+
+
 def test_a_node_refuses_the_configuration_of_a_machine(root: Path) -> None:
     (root / "cluster/machine.toml").touch()
     with pytest.raises(WrongDirectory, match="configures all processes"):
