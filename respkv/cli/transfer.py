@@ -9,21 +9,20 @@ from __future__ import annotations
 
 import os
 import re
-import signal
 import sys
 import tempfile
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from threading import Event
 from typing import IO, BinaryIO, Final
 
 from respkv.admin.backup.target import refuse_standby
-from respkv.admin.client import Address, Client, ClientError, is_transient
+from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.overview import query_node
+from respkv.admin.transfer import OnIncomplete
 from respkv.admin.transfer.comparing import definition_differences, differences
+from respkv.admin.transfer.declarations import Command
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.output import creating
 from respkv.admin.transfer.files import FileError, OnForeignIndexes, Writer, redis_version
@@ -36,7 +35,6 @@ from respkv.admin.transfer.scanning import failing_if_slots_move, write_snapshot
 from respkv.admin.transfer.source import (
     RIGHTS,
     CannotContinue,
-    check_masters,
     cluster_masters,
     is_cluster,
     slot_owners,
@@ -44,13 +42,14 @@ from respkv.admin.transfer.source import (
 from respkv.admin.transfer.target.connection import TargetError, nodes_of
 from respkv.admin.transfer.target.copying import copy_file
 from respkv.admin.transfer.target.evictions import failing_on_eviction
-from respkv.admin.transfer.target.indexes import declarations_at
-from respkv.admin.transfer.target.tally import Tally, describe_skipped, how_to_complete
+from respkv.admin.transfer.target.indexes import declarations_to_copy
+from respkv.admin.transfer.target.tally import Tally, how_to_complete
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users, stored_users
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
+from respkv.cli.following import ctrl_c, describe_progress, finish, follow, reporting_progress
 from respkv.cli.output import failed, print_error, progress, warn
-from respkv.cli.status import address_of, human_bytes
+from respkv.cli.status import address_of
 from respkv.cli.urls import split_database
 from respkv.config import ConfigError, parsing
 from respkv.fileio.disk import naming
@@ -59,11 +58,12 @@ from respkv.system import signals
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _NICE: Final = 5  # an export yields the CPU to nodes on the same machine
-_IDLE_S: Final = 0.02
-_REPORT_INTERVAL_S: Final = 5.0
-_COPY_TIMEOUT_S: Final = 60.0
 _DIFFERENCES_SHOWN: Final = 100
 _USERS_OMITTED: Final = "the backup does not include ACL users; --users includes them"
+
+
+def refuse_incomplete(problem: str) -> None:
+    raise ClientError(f"{problem}; --allow-incomplete continues regardless", "ERR")
 
 
 @dataclass(frozen=True)
@@ -81,6 +81,7 @@ class Import:
     only_database: int | None
     tally: Tally
     tunables: Tunables
+    on_incomplete: OnIncomplete = refuse_incomplete
     advice: dict[str, str] = field(default_factory=dict)  # by option; printed with the result
 
     def copy(
@@ -105,11 +106,6 @@ class Import:
     def report(self) -> None:
         """Prints the result of the copy."""
         print(self.tally.describe_result(), flush=True)
-        if self.tally.doubtful:
-            warn(
-                f"{counted(self.tally.doubtful, 'key')} already existed when sent again after a failure; "
-                "any that the target had before the import were not overwritten"
-            )
         for advice in filter(None, self.advice.values()):
             print_error(advice)
 
@@ -146,6 +142,7 @@ def run_import(
     once: bool,
     keeps_existing: bool = False,
     skips_unsupported: bool = False,
+    allows_incomplete: bool = False,
     with_users: bool = False,
     tunables: Tunables = DEFAULT_TUNABLES,
 ) -> int:
@@ -166,7 +163,8 @@ def run_import(
         target = nodes_of(target_address(url, only_database))
         refuse_standby(target[0], "import", warn)
         unsupported = Unsupported(print_error, skips=skips_unsupported)
-        job = Import(target, unsupported, replaces, keeps_existing, only_database, tally, tunables)
+        on_incomplete = warn if allows_incomplete else refuse_incomplete
+        job = Import(target, unsupported, replaces, keeps_existing, only_database, tally, tunables, on_incomplete)
         with failing_on_eviction(target[0], warn=warn), reporting_incomplete(tally, remedy):
             if address is None:
                 _import_file(Path(source) if source else None, job, with_users=with_users)
@@ -197,7 +195,7 @@ def _import_file(path: Path | None, job: Import, *, with_users: bool) -> None:
     name = path or "standard input"
     with ExitStack() as closing:
         with progress(f"reading {name}") as on_progress:
-            file = closing.enter_context(open_as_rdb(path, on_progress, warn, job.unsupported))
+            file = closing.enter_context(open_as_rdb(path, on_progress, job.on_incomplete, job.unsupported))
         stored = stored_users(file)
         if with_users and stored is None:
             raise FileError(f"{name} has no ACL users; only `respkv export --users` includes them")
@@ -225,7 +223,13 @@ def _import_server(address: Address, job: Import, *, once: bool) -> None:
         try:
             first = _replicate(addresses[0], job.tunables, follows=follows)
         except ReplicationRefused as refusal:
-            _import_by_scan(addresses, job, refusal)
+            if not once:
+                reason = str(refusal).strip().replace("`", "'")  # a command in backticks would get the target's URL
+                raise ClientError(
+                    f"{addresses[0]} refuses replication ({reason}), so its writes cannot be followed; stop all "
+                    "writes, and add --once to copy it with SCAN and DUMP"
+                ) from None
+            _import_by_scan(addresses, job)
         else:
             with nullcontext() if follows else failing_if_slots_move(addresses):
                 _import_as_replica(first, masters, job, once=once, follows=follows)
@@ -256,16 +260,10 @@ def _replicate(address: Address, tunables: Tunables, *, follows: bool) -> Replic
         return Replication(address, tunables, follows=follows)
 
 
-def _import_by_scan(addresses: Sequence[Address], job: Import, refusal: ReplicationRefused) -> None:
-    reason = str(refusal).strip().replace("`", "'")  # a command in backticks would be completed with the target's URL
-    warn(
-        f"{addresses[0]} refuses replication ({reason}), so it is copied with SCAN and DUMP. This copy "
-        "is not one point in time, and later writes are not followed: stop all writes first, and verify the result "
-        "with `respkv compare`"
-    )
+def _import_by_scan(addresses: Sequence[Address], job: Import) -> None:
     with tempfile.TemporaryFile() as snapshot:
         with progress(f"scanning {addresses[0]}") as on_progress, naming(tempfile.gettempdir()):
-            write_snapshot(addresses, snapshot, on_progress, warn, job.only_database)
+            write_snapshot(addresses, snapshot, on_progress, job.on_incomplete, job.unsupported, job.only_database)
             snapshot.flush()
         job.copy(snapshot, addresses[0])
         job.report()
@@ -293,39 +291,40 @@ def _import_as_replica(
             closing.callback(replication.close)
             following.add_master(replication)
             _copy_snapshot(replication, job, following if follows else None)
-        with _reporting_progress(following, job.tally):
+        with reporting_progress(following, job.tally):
             if once:
                 if follows:
-                    _finish(following, replications, masters)
+                    finish(following, replications, masters)
                 job.report()
                 return
-            with _ctrl_c() as stop_requested:
+            with ctrl_c() as stop_requested:
                 job.report()
                 print("following new writes; stop writing to the old server, then press Ctrl-C", flush=True)
-                _follow(following, replications, masters, stop_requested)
-                _finish(following, replications, masters)
-        print(f"{_describe_progress(following)}; clients can now switch to the new server", flush=True)
+                follow(following, replications, masters, stop_requested)
+                finish(following, replications, masters)
+        print(f"{describe_progress(following)}; clients can now switch to the new server", flush=True)
 
 
 def _copy_snapshot(replication: Replication, job: Import, following: Following | None) -> None:
     """Copies a master's snapshot. If its search indexes have an unknown format, asks the master for them."""
-    found: list[Conversion | None] = []
+    asked: list[Command] = []
 
     def on_foreign_indexes(conversion: Conversion | None) -> None:
-        found.append(conversion)
-        if conversion is not None:
-            job.unsupported.warn_of_foreign_indexes(conversion)
+        if conversion is None:
+            asked[:] = declarations_to_copy(replication.address, job.unsupported, job.on_incomplete)
+        else:
+            job.unsupported.add_foreign_indexes(conversion)
 
     with replication.snapshot:
         job.copy(replication.snapshot, replication.address, following, on_foreign_indexes)
-    if None not in found:
+    if not asked:
         return
     with tempfile.TemporaryFile() as file:
         writer = Writer(file)
-        writer.add_declarations(declarations_at(replication.address, job.unsupported.warn))
+        writer.add_declarations(asked)
         writer.close()
         file.flush()
-        job.copy(file, "the search indexes")
+        job.copy(file, "the search indexes", following)
 
 
 @contextmanager
@@ -344,107 +343,17 @@ def _check_login(source: Address) -> None:
         raise ClientError(f"the source {source} requires a password: set {SOURCE_AUTH_VARIABLE}")
 
 
-@contextmanager
-def _reporting_progress(following: Following, tally: Tally) -> Iterator[None]:
-    """Records in `tally` how many writes were followed, and adds the number of stale keys to an error."""
-    tally.is_partial = True  # even if the snapshot was empty
-    try:
-        yield
-    except ClientError as error:
-        if following.stale_count:
-            stale = f"{counted(following.stale_count, 'key')} could not be copied again and may be wrong or missing"
-            error.args = (f"{stale}: {error}",)
-        raise
-    finally:
-        tally.followed, tally.skipped = following.write_count, following.skip_count
-
-
-@contextmanager
-def _ctrl_c() -> Iterator[Event]:
-    """Yields an event that the first Ctrl-C sets. A second Ctrl-C raises KeyboardInterrupt as usual."""
-    pressed = Event()
-
-    def press(_number: int) -> None:
-        handling.close()
-        pressed.set()
-
-    with ExitStack() as handling:
-        handling.enter_context(signals.handle([signal.SIGINT], press))
-        yield pressed
-
-
-def _follow(
-    following: Following, replications: list[Replication], masters: dict[str, Address], stop_requested: Event
-) -> None:
-    """Replays the source's writes on the target and reports progress until `stop_requested` is set."""
-    report_at = 0.0
-    while not stop_requested.is_set():
-        is_busy = following.advance()
-        if time.monotonic() >= report_at:
-            report_at = time.monotonic() + _REPORT_INTERVAL_S
-            print(f"{_describe_progress(following)}, {_describe_lag(following, replications, masters)}", flush=True)
-        if not is_busy:
-            time.sleep(_IDLE_S)
-
-
-def _finish(following: Following, replications: list[Replication], masters: dict[str, Address]) -> None:
-    """Replays on the target every write that the source has executed so far."""
-    _catch_up(following, replications)
-    if len(replications) > 1:
-        # A key that one master deleted before its final offset may have arrived at another after that one's.
-        following.replays = False
-        _catch_up(following, replications)
-    check_masters(masters)
-
-
-def _catch_up(following: Following, replications: list[Replication]) -> None:
-    ends = [replication.source_offset() for replication in replications]
-    copied_at = time.monotonic()
-    while following.stale_count or any(
-        each.consumed_offset < end for each, end in zip(replications, ends, strict=True)
-    ):
-        if not following.advance():
-            time.sleep(_IDLE_S)
-        if not (problem := following.copy_error or _objection(replications)):
-            copied_at = time.monotonic()
-        elif time.monotonic() - copied_at > _COPY_TIMEOUT_S:
-            raise CannotContinue(problem)
-
-
-def _objection(replications: list[Replication]) -> str:
-    return next((each.objection for each in replications if each.objection), "")
-
-
-def _describe_progress(following: Following) -> str:
-    copied = f" ({counted(following.copy_count, 'key')} copied again)" if following.copy_count else ""
-    return f"{counted(following.write_count, 'write')} followed{describe_skipped(following.skip_count)}{copied}"
-
-
-def _describe_lag(following: Following, replications: list[Replication], masters: dict[str, Address]) -> str:
-    """Describes how far the target is behind. Raises ClientError if the source has a master that is not followed."""
-    try:
-        check_masters(masters)
-        missing = sum(max(0, each.source_offset() - each.consumed_offset) for each in replications)
-    except ClientError as error:
-        if not is_transient(error):
-            raise
-        return printable(error)
-    if following.stale_count:
-        return f"{counted(following.stale_count, 'key')} missing: {following.copy_error}"
-    if objection := _objection(replications):
-        return f"paused with {human_bytes(missing)} missing: {objection}"
-    return f"{human_bytes(missing)} missing" if missing else "nothing is missing"
-
-
 @signals.exit_on_termination()
-def run_export(path: Path, url: str, *, with_users: bool = False, replaces: bool = False) -> int:
+def run_export(
+    path: Path, url: str, *, with_users: bool = False, replaces: bool = False, allows_incomplete: bool = False
+) -> int:
     if path.exists() and not path.is_file():
         raise ConfigError("FILE", f"{path} already exists and is not a regular file")
     if path.exists() and not replaces:
         raise ConfigError("FILE", f"{path} already exists; --replace replaces it once the export is complete")
     try:
         with creating(path, warn, replaces=replaces, is_private=with_users) as output:  # users have password hashes
-            count = _export(output, url, str(path), with_users=with_users)
+            count = _export(output, url, str(path), with_users=with_users, allows_incomplete=allows_incomplete)
     except ClientError as error:
         return failed(error)
     print(f"{counted(count, 'key')} written to {printable(path)}")
@@ -452,38 +361,44 @@ def run_export(path: Path, url: str, *, with_users: bool = False, replaces: bool
 
 
 @signals.exit_on_termination()
-def run_export_to_stream(url: str, *, with_users: bool = False) -> int:
+def run_export_to_stream(url: str, *, with_users: bool = False, allows_incomplete: bool = False) -> int:
     if sys.stdout.isatty():
         raise ConfigError("FILE", "is required when standard output is a terminal")
     try:
-        count = _export(sys.stdout.buffer, url, "standard output", with_users=with_users)
+        count = _export(
+            sys.stdout.buffer, url, "standard output", with_users=with_users, allows_incomplete=allows_incomplete
+        )
     except ClientError as error:
         return failed(error)
     print(f"{counted(count, 'key')} written", file=sys.stderr)
     return 0
 
 
-def _export(output: BinaryIO, url: str, name: str, *, with_users: bool) -> int:
+def _export(output: BinaryIO, url: str, name: str, *, with_users: bool, allows_incomplete: bool) -> int:
     os.nice(_NICE)
+    on_incomplete = warn if allows_incomplete else refuse_incomplete
     with progress(f"writing {name}") as on_progress:
-        count = write_export(address_of(url), output, on_progress, warn, with_users=with_users)
+        count = write_export(
+            address_of(url), output, on_progress, warn, with_users=with_users, on_incomplete=on_incomplete
+        )
     output.flush()
     if not with_users:
         print_error(_USERS_OMITTED)
     return count
 
 
-def run_compare(source: str, url: str) -> int:
-    count = 0
+def run_compare(source: str, url: str, *, allows_incomplete: bool = False) -> int:
+    count, omissions = 0, list[str]()
     try:
         with ExitStack() as closing:
             source, only_database = _split_database(source, "SOURCE")
             address = address_of(source, "SOURCE")
             _check_login(address)
             masters = slot_owners(address) if is_cluster(address) else [address]
+            closing.enter_context(failing_if_slots_move(masters))
             old = [closing.enter_context(ReadingPipeline(master)) for master in masters]
             new = closing.enter_context(ReadingPipeline(target_address(url, only_database)))
-            others = definition_differences(old, new, warn, only_database)
+            others = definition_differences(old, new, omissions.append, only_database)
             for difference in others:
                 print(difference)
             with progress("comparing") as on_progress:
@@ -494,5 +409,13 @@ def run_compare(source: str, url: str) -> int:
     except ClientError as error:
         return failed(error)
     counts = [counted(number, noun) for number, noun in ((count, "key"), (len(others), "definition")) if number]
-    print(f"{' and '.join(counts)} differ{'s' if count + len(others) == 1 else ''}" if counts else "no difference")
+    if counts:
+        print(f"{' and '.join(counts)} differ{'s' if count + len(others) == 1 else ''}")
+    else:
+        print("no difference in what could be compared" if omissions else "no difference")
+    for omission in omissions:
+        warn(omission)
+    if omissions and not allows_incomplete:
+        print_error("the comparison is incomplete; with --allow-incomplete, the exit status covers only the rest")
+        return 1
     return int(bool(counts))

@@ -283,7 +283,8 @@ def test_compare_ignores_what_a_master_does_not_replicate(sources: Sources, targ
     atomically(target, "XGROUP CREATE s z 0", "XGROUP CREATE s a 0", "XCLAIM s z alice 0 1-0 2-0 FORCE LASTID 2-0")
     source("ACL", "SETUSER", "reader", "on", ">secret", "+@read", "+info", "+select", "+cluster|slots", "%R~*")
     output = compare(f"redis://reader:secret@{source.url}", target.url)
-    assert output.startswith("no difference\nrespkv: warning: function libraries were not compared: NOPERM")
+    assert output.startswith("no difference in what could be compared\n")
+    assert "function libraries were not compared: NOPERM" in output
 
     atomically(target, "XCLAIM s z bob 0 2-0", "PFADD hll c")
     assert "2 keys differ" in compare(source.url, target.url)

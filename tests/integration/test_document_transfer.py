@@ -20,6 +20,7 @@ from respkv.admin.transfer.live.replication import Write
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.scanning import write_snapshot
 from respkv.admin.transfer.target.indexes import declarations_at
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.cli.transfer import target_address
 from tests.support.running import respkv
 from tests.support.wire import HOST
@@ -133,7 +134,7 @@ def test_keeping_an_alias_skips_the_aliases_of_the_index_with_its_name(
 @pytest.mark.parametrize(
     ("rule", "names"), [("+@all", [b"a", b"b"]), ("-ft._list", []), ("-ft.info", []), ("resetkeys ~a:*", [b"a"])]
 )
-def test_a_scan_warns_of_the_indexes_that_it_may_not_read(
+def test_a_scan_reports_the_indexes_that_it_may_not_read(
     port: int, target: redis.Redis, rule: str, names: list[bytes]
 ) -> None:
     for name in "ab":
@@ -141,7 +142,9 @@ def test_a_scan_warns_of_the_indexes_that_it_may_not_read(
     target.execute_command(f"ACL SETUSER limited reset on >secret ~* +@all {rule}")
     output, warnings = io.BytesIO(), list[str]()
     source = target_address(f"redis://limited:secret@{HOST}:{port}", None)
-    write_snapshot([source], output, Mock(), warnings.append, None)
+    unsupported = Unsupported(warnings.append, skips=True)
+    write_snapshot([source], output, Mock(), warnings.append, unsupported, None)
+    unsupported.report()
     assert bool(warnings) == (len(names) < 2)
-    assert all("not copied" in warning and "NOPERM" in warning for warning in warnings)
+    assert all("NOPERM" in warning for warning in warnings)
     assert [item.command[1] for item in files.read(output.getvalue())] == names

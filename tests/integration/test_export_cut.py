@@ -15,6 +15,7 @@ from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import files
 from respkv.admin.transfer.export import exporting
 from respkv.admin.transfer.pipeline import Pipeline
+from respkv.cli.transfer import run_export
 from respkv.keyspace import rdb
 from tests.support.cluster import TestCluster, wait_until
 from tests.support.running import stable_cluster
@@ -50,12 +51,15 @@ def export(
     meanwhile: Callable[[], object] = lambda: None,
     *,
     user: str = "",
-    warn: Callable[[str], None] = pytest.fail,
+    on_incomplete: Callable[[str], None] = pytest.fail,
 ) -> set[bytes]:
     """Returns the values in an export. `meanwhile` is called once, after the first chunk has been fetched."""
     output, actions = io.BytesIO(), [meanwhile]
     address = Address("127.0.0.1", cluster.nodes[1].port, user and "secret", user)
-    assert exporting.write_export(address, output, lambda *_: actions and actions.pop()(), warn) == len(KEYS)
+    count = exporting.write_export(
+        address, output, lambda *_: actions and actions.pop()(), pytest.fail, on_incomplete=on_incomplete
+    )
+    assert count == len(KEYS)
     return {rdb.load(key.payload, 100).content for key in files.read(output.getvalue())}
 
 
@@ -92,16 +96,23 @@ def test_an_export_fails_if_a_snapshot_is_lost_after_keys_were_written(cluster: 
         export(cluster, lambda: lose_a_snapshot(cluster))
 
 
-def test_a_user_who_may_not_take_a_cut_exports_shard_by_shard_with_a_warning(cluster: TestCluster) -> None:
+def test_a_user_who_may_not_take_a_cut_exports_shard_by_shard_only_on_request(
+    cluster: TestCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rules = "on", ">secret", "%R~*", "+info", "+cluster|nodes"
     cluster.nodes[0].call("ACL", "SETUSER", "all", *rules, "+backup")
     cluster.nodes[0].call("ACL", "SETUSER", "some", *rules, "+backup|begin", "+backup|read", "+backup|end")
     wait_until(lambda: all(node.call("ACL", "GETUSER", "some") for node in cluster.nodes), "all nodes have the users")
     warnings: list[str] = []
     assert export(cluster, user="all") == {b"before"}
-    values = export(cluster, lambda: set_all(cluster, b"after"), user="some", warn=warnings.append)
+    values = export(cluster, lambda: set_all(cluster, b"after"), user="some", on_incomplete=warnings.append)
     assert values == {b"before", b"after"}
     assert ["different points in time, because the user lacks" in warning for warning in warnings] == [True]
+
+    monkeypatch.setattr("os.nice", lambda _increment: 0)
+    file, url = tmp_path / "backup.rdb", f"redis://some:secret@127.0.0.1:{cluster.port}"
+    assert (run_export(file, url), file.exists()) == (1, False)
+    assert (run_export(file, url, allows_incomplete=True), file.exists()) == (0, True)
 
 
 @pytest.mark.parametrize(("option", "value"), [("disk-headroom-bytes", str(1 << 49)), ("maxmemory", "1")])

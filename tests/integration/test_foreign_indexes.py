@@ -36,6 +36,7 @@ CREATE = (
     "$.k AS k TAG CASESENSITIVE SORTABLE $.v AS v VECTOR HNSW 8 TYPE FLOAT16 DIM 3 DISTANCE_METRIC COSINE M 8"
 )
 SHOP = tuple(create_command(parse_create(CREATE.encode().split())))
+SKIP = "--skip-unsupported"
 ALIAS = (b"FT.ALIASADD", b"store", b"shop")
 
 
@@ -86,7 +87,7 @@ def redis_mock(rdb: bytes | None, *rule: str) -> Iterator[str]:
         b"PSYNC": b"+FULLRESYNC %b 0\r\n$%d\r\n%b" % (b"a" * 40, len(rdb), rdb) if rdb else b"-NOPERM no\r\n",
         b"REPLCONF ACK": b"",
         b"REPLCONF version": b"-ERR Unrecognized REPLCONF option\r\n",
-        b"FUNCTION": b"-ERR unknown command\r\n",
+        b"FUNCTION": b"*0\r\n",
         b"SCAN": encoded(["0", []]),
         b"FT._LIST": encoded(["shop", "old", "odd", "secret"]),
         b"FT.INFO shop": encoded(info("shop", *rule)),
@@ -142,34 +143,42 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("version", [23, 24, 25])
-def test_the_indexes_of_a_snapshot_are_created_or_named(port: int, run: Run, version: int) -> None:
+def test_the_indexes_of_a_snapshot_are_created_or_named(port: int, target: Wire, run: Run, version: int) -> None:
     with redis_mock(snapshot(version)) as source:
-        output = run(source, "--once")
-        assert "index name" not in run(source, "--once", "--keep-existing")  # as after an interruption
+        assert "cannot import the search index 'names'" in run(source, "--once", status=1)
+        assert target("DBSIZE") == 0
+        output = run(source, "--once", SKIP)
+        assert "index name" not in run(source, "--once", SKIP, "--keep-existing")  # as after an interruption
     assert declarations_at(Address(HOST, port)) == [SHOP, ALIAS]
-    assert "index 'names' (with the aliases who) is not copied: PHONETIC is not supported" in output
+    assert "index 'names' (with the aliases who): PHONETIC is not supported" in output
     assert "'names:hash'" in output
 
 
 @pytest.mark.parametrize(("rdb", "rule"), [(None, ()), (snapshot(26, 7), ("indexes_all", "false"))], ids=["7", "8"])
 def test_ft_info_serves_without_a_readable_snapshot(port: int, run: Run, rdb: bytes, rule: tuple[str, ...]) -> None:
     with redis_mock(rdb, *rule) as source:
-        output = run(source, "--once")
+        assert "does not reveal aliases" in run(source, "--once", SKIP, status=1)
+        assert "cannot import the search index 'old'" in run(source, "--once", "--allow-incomplete", status=1)
+        output = run(source, "--once", SKIP, "--allow-incomplete")
     assert declarations_at(Address(HOST, port)) == [SHOP]
     assert "does not reveal aliases" in output
-    assert all(f"index '{name}' is not copied" in output for name in ("old", "odd", "secret"))
+    assert all(f"skipping the search index '{name}'" in output for name in ("old", "odd", "secret"))
 
 
 def test_changes_after_the_snapshot_are_followed(port: int, run: Run, file: Path) -> None:
-    run(file)
+    run(file, SKIP)
     lines = "FT._ALTERIFNX shop SCHEMA ADD $.n AS n NUMERIC; FT._ALIASDELIFX store; FT._CREATEIFNX g SCHEMA g GEOSHAPE"
     writes = [[Write(0, for_client(line.encode().split()), end)] for end, line in enumerate(lines.split(";"), 1)]
     warnings: list[str] = []
-    with Following([Address(HOST, port)], master_count=1, warn=warnings.append) as following:
+    with Following([Address(HOST, port)], master_count=1, skips_unsupported=True, warn=warnings.append) as following:
         following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
         following.advance()
     assert declarations_at(Address(HOST, port)) == [(*SHOP, b"$.n", b"AS", b"n", b"NUMERIC")]
     assert ["'g:hash'" in warning for warning in warnings] == [True]
+    with Following([Address(HOST, port)], master_count=1) as following:
+        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
+        with pytest.raises(ClientError, match=r"cannot import the search index 'g'.*--skip-unsupported"):
+            following.advance()
 
 
 def test_an_import_of_another_database_ignores_indexes(port: int, run: Run) -> None:
@@ -178,18 +187,17 @@ def test_an_import_of_another_database_ignores_indexes(port: int, run: Run) -> N
     assert declarations_at(Address(HOST, port)) == []
 
 
-def test_a_different_index_of_the_target_is_kept_unless_it_is_replaced(
-    port: int, target: Wire, run: Run, file: Path
-) -> None:
+def test_a_different_index_of_the_target_is_a_conflict(port: int, target: Wire, run: Run, file: Path) -> None:
     target("FT.CREATE shop SCHEMA x TAG")
-    assert "keeps its different search index or alias 'shop'" in run(file)
-    run(file, "--replace")
+    assert "--replace overwrites existing search indexes" in run(file, SKIP, status=1)
+    assert "1 existing search index name kept" in run(file, SKIP, "--keep-existing")
+    run(file, SKIP, "--replace")
     assert declarations_at(Address(HOST, port)) == [SHOP, ALIAS]
 
 
 def test_an_index_that_the_target_denies_stops_the_import(port: int, target: Wire, run: Run, file: Path) -> None:
     target("ACL SETUSER limited reset on >secret ~* +@all -ft.create")
-    assert "NOPERM" in run(file, login="limited:secret@", status=1)
+    assert "NOPERM" in run(file, SKIP, login="limited:secret@", status=1)
     writes = [[Write(0, CREATE.encode().split(), 1)]]
     with Following([Address(HOST, port, "secret", "limited")], master_count=1) as following:
         following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
@@ -210,7 +218,7 @@ def test_a_denied_deletion_of_a_library_stops_the_import(port: int, target: Wire
 
 def test_an_import_names_the_checks_that_its_user_may_not_make(target: Wire, run: Run, file: Path) -> None:
     target("ACL SETUSER limited reset on >secret ~* +@all -info -exists")
-    output = run(file, login="limited:secret@")
+    output = run(file, SKIP, login="limited:secret@")
     assert all(text in output for text in ("is a standby, because `EXISTS", "has evicted keys, because INFO fails"))
 
 
@@ -240,6 +248,7 @@ def test_compare_reports_the_indexes_and_aliases_that_differ(target: Wire, run: 
 
 def test_compare_says_what_a_restricted_user_cannot_read(port: int, target: Wire, run: Run) -> None:
     target("ACL SETUSER limited reset on >secret ~* +@all -function -ft._list")
-    output = run(f"{HOST}:{port}", login="limited:secret@", command="compare")
-    assert output.startswith("no difference\n")
+    output = run(f"{HOST}:{port}", login="limited:secret@", command="compare", status=1)
+    run(f"{HOST}:{port}", "--allow-incomplete", login="limited:secret@", command="compare")
+    assert output.startswith("no difference in what could be compared\n")
     assert all(f"{what} were not compared: NOPERM" in output for what in ("function libraries", "search indexes"))

@@ -201,6 +201,28 @@ def test_an_import_that_is_interrupted_within_a_value_can_be_continued(
     assert_complete(client)
 
 
+@pytest.mark.parametrize(
+    ("own", "marker"),
+    [
+        (["SET", "k5", "own"], b"k5"),
+        (["SET", "k5", "backup", "EX", 9999], b"k5"),
+        (["FUNCTION", "LOAD", LIBRARY.format("own")], b"FUNCTION\r\n$7\r\nRESTORE"),
+    ],
+    ids=["value", "expiry", "library"],
+)
+def test_a_lost_connection_hides_no_conflict(
+    client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch, own: list[Any], marker: bytes
+) -> None:
+    client.execute_command(*own)
+    fail_after_sending(monkeypatch, marker, ClientError("the server closed the connection"))
+    status, output = run(backup)
+    assert (status, "the target has a different" in output) == (1, True)
+    client.flushall()
+    client.function_flush()
+    fail_after_sending(monkeypatch, marker, ClientError("the server closed the connection"))
+    assert run(backup) == (0, "22 keys copied\n")
+
+
 @pytest.mark.parametrize("marker", [b"FUNCTION\r\n$7\r\nRESTORE", b"k5", b"RPUSH", b"RENAMENX", b"text"])
 def test_a_lost_connection_neither_repeats_a_piece_nor_overwrites_a_later_key(
     client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch, marker: bytes

@@ -10,7 +10,8 @@ from respkv.admin.client import ClientError
 from respkv.admin.transfer.live.protocol import BadReplication
 from respkv.admin.transfer.source import CannotContinue
 from respkv.admin.transfer.target.tally import Tally
-from respkv.cli.transfer import _reporting_progress, reporting_incomplete
+from respkv.cli.following import reporting_progress
+from respkv.cli.transfer import reporting_incomplete
 
 
 @pytest.mark.parametrize("error", [CannotContinue("writes are missing"), BadReplication("no snapshot", b"+OK")])
@@ -19,7 +20,7 @@ def test_it_keeps_its_text_and_has_one_remedy(error: ClientError, capsys: pytest
     with (
         pytest.raises(ClientError) as raised,
         reporting_incomplete(tally, "retry"),
-        _reporting_progress(following, tally),
+        reporting_progress(following, tally),
     ):
         raise error
     assert str(raised.value) == f"1 key could not be copied again and may be wrong or missing: {text}"

@@ -8,3 +8,5 @@ from collections.abc import Callable
 
 OnProgress = Callable[[int, int], None]
 """A progress callback that takes `(done, total)`."""
+OnIncomplete = Callable[[str], None]
+"""Receives the reason why a result may lack something. It raises ClientError, unless the operator has accepted that."""

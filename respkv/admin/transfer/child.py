@@ -36,8 +36,8 @@ _MESSAGE_CHARS_MAX: Final = 1000  # redis-cli reads an error into a buffer of 4 
 def export(request: ChildRequest, output: BinaryIO) -> str:
     """Writes the RDB file, and returns the export's last warning or "". Raises ClientError, ConfigError and OSError."""
     _check_space(request)
-    warnings = [""]  # redis-cli cannot show them, so the one about a missing cut must be an error
-    write_export(_address(request), output, lambda *_: _check_space(request), warnings.append, requires_cut=True)
+    warnings = [""]
+    write_export(_address(request), output, lambda *_: _check_space(request), warnings.append)
     return warnings[-1]
 
 

@@ -7,7 +7,7 @@ of members, which Redis changes when it deletes one, and the difference between 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain
@@ -17,7 +17,7 @@ import hiredis
 
 from respkv.acl.standby import POSITION_KEY
 from respkv.admin.client import ClientError, error_code, parse_info
-from respkv.admin.transfer import OnProgress, definitions
+from respkv.admin.transfer import OnIncomplete, OnProgress, definitions
 from respkv.admin.transfer.data_types import TRANSFER_TYPES
 from respkv.admin.transfer.definitions import ONLY_AT_SOURCE, ONLY_AT_TARGET, Difference
 from respkv.admin.transfer.large import call_both
@@ -35,7 +35,7 @@ _LARGE_BYTES: Final = 1 << 20
 _ABSENT: Final = (None, b"none")  # the replies of DUMP and TYPE for a missing key
 _FILTER_TYPE: Final = type_name(BLOOM).encode()
 _VALUE_BYTES_MAX: Final = 1 << 62
-_TTL_SLACK_MS: Final = 5000
+TTL_SLACK_MS: Final = 5000
 
 
 def databases(source: Pipeline, only: int | None = None) -> dict[int, int]:
@@ -97,14 +97,14 @@ def _differences(
 
 
 def definition_differences(
-    sources: Sequence[Pipeline], target: Pipeline, warn: Callable[[str], None], only_database: int | None = None
+    sources: Sequence[Pipeline], target: Pipeline, on_incomplete: OnIncomplete, only_database: int | None = None
 ) -> list[Difference]:
-    """Compares the definitions that an import would copy, and warns of those that it cannot read. Raises ClientError.
+    """Compares the definitions that an import would copy. Raises ClientError.
 
     The connections must be in database 0.
     """
     found: list[Difference] = []
-    with _warning_if_denied("function libraries", warn):
+    with _incomplete_if_denied("function libraries", on_incomplete):
         libraries = [definitions.read_libraries(source.ask) for source in sources]
         merged = {name: code for each in libraries for name, code in each.items()}
         ours = definitions.read_libraries(target.ask)
@@ -112,30 +112,30 @@ def definition_differences(
             found += definitions.library_differences(merged | each, ours)
     if only_database:  # the target may have been filled from other sources too
         return sorted({each for each in found if each.reason != ONLY_AT_TARGET})
-    with _warning_if_denied("search indexes", warn):
-        found += _index_differences(sources[0], target, warn)
+    with _incomplete_if_denied("search indexes", on_incomplete):
+        found += _index_differences(sources[0], target, on_incomplete)
     return list(dict.fromkeys(found))
 
 
 @contextmanager
-def _warning_if_denied(what: str, warn: Callable[[str], None]) -> Iterator[None]:
+def _incomplete_if_denied(what: str, on_incomplete: OnIncomplete) -> Iterator[None]:
     try:
         yield
     except ClientError as error:
         if definitions.is_server_failure(error):
             raise ClientError(f"cannot compare the {what}: {error}", error.code) from None
-        warn(f"{what} were not compared: {error}")
+        on_incomplete(f"{what} were not compared: {error}")
 
 
-def _index_differences(source: Pipeline, target: Pipeline, warn: Callable[[str], None]) -> Iterator[Difference]:
+def _index_differences(source: Pipeline, target: Pipeline, on_incomplete: OnIncomplete) -> Iterator[Difference]:
     theirs, ours = definitions.read_indexes(source.ask), definitions.read_indexes(target.ask)
     for side, server, indexes, other in (("source", source, theirs, ours), ("target", target, ours, theirs)):
         definitions.resolve_aliases(server.ask, indexes, other.aliases)
         for name in sorted(indexes.unknown.keys() & other.commands.keys()):
             reason = indexes.unknown[name]
-            warn(f"the search index '{printable(name)}' was compared only by name; at the {side}: {reason}")
+            on_incomplete(f"the search index '{printable(name)}' was compared only by name; at the {side}: {reason}")
         if not indexes.lists_aliases:
-            warn(f"the {side} does not list its index aliases, so any that exist only there were not noticed")
+            on_incomplete(f"the {side} does not list its index aliases, so any that exist only there were not noticed")
     return definitions.index_differences(theirs, ours)
 
 
@@ -176,7 +176,7 @@ def _sizes(server: Pipeline, names: list[bytes]) -> dict[bytes, int]:
 
 
 def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large: bool) -> Iterator[tuple[bytes, str]]:
-    asked, is_same = ("TYPE", partial(_is_same_large, source, target)) if large else ("DUMP", _is_same_dump)
+    asked, is_same = ("TYPE", partial(_is_same_large, source, target)) if large else ("DUMP", is_same_dump)
     commands = [command for name in names for command in (("PTTL", name), (asked, name))]
     theirs, ours = call_both(source, target, commands)
     for at, name in enumerate(names):
@@ -188,7 +188,7 @@ def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large:
                 yield name, ONLY_AT_SOURCE if our_value in _ABSENT else ONLY_AT_TARGET
         elif not is_same(name, their_value, our_value):
             yield name, "different value"
-        elif (checked(their_ttl) < 0) != (checked(our_ttl) < 0) or abs(their_ttl - our_ttl) > _TTL_SLACK_MS:
+        elif (checked(their_ttl) < 0) != (checked(our_ttl) < 0) or abs(their_ttl - our_ttl) > TTL_SLACK_MS:
             yield name, "different expiry"
 
 
@@ -200,10 +200,10 @@ def _is_same_large(source: Pipeline, target: Pipeline, name: bytes, their_kind: 
     if is_same := TRANSFER_TYPES[code].is_same_large:
         return is_same(source, target, name)
     (theirs,), (ours,) = call_both(source, target, [("DUMP", name)])
-    return bool(checked(theirs) and checked(ours)) and _is_same_dump(name, theirs, ours)
+    return bool(checked(theirs) and checked(ours)) and is_same_dump(name, theirs, ours)
 
 
-def _is_same_dump(name: bytes, theirs: bytes, ours: bytes) -> bool:
+def is_same_dump(name: bytes, theirs: bytes, ours: bytes) -> bool:
     now_ms = SYSTEM_CLOCK.unix_ms()
     try:
         return theirs == ours or bool(_content(theirs, now_ms) == _content(ours, now_ms))

@@ -25,25 +25,24 @@ CONVERTED_AUX_FIELD: Final = b"respkv-search-converted"
 CREATE: Final = b"FT.CREATE"
 ALIAS_ADD: Final = b"FT.ALIASADD"
 FOREIGN_INDEXES: Final = (
-    "the source has search indexes in a format that respkv cannot read; their documents are imported, but the indexes "
-    "and their aliases must be created again with FT.CREATE and FT.ALIASADD. FT._LIST at the source names them. If "
-    "redis-om created an index, delete the key '<index>:hash' at the target, and it will create the index again"
+    "search indexes in a format that respkv cannot read. FT._LIST at the source names them. After the import, create "
+    "them with FT.CREATE and FT.ALIASADD, or if redis-om created an index, delete the key '<index>:hash' at the target"
 )
 
 
 class Converted(tuple[bytes, ...]):
-    """The declaration of a foreign index or alias. An import continues without it if the target does not support it."""
+    """The declaration of a foreign index or alias, which the target may not support."""
 
     __slots__ = ()
 
 
-def not_imported(name: bytes, reason: str, aliases: Sequence[bytes] = ()) -> str:
-    """The warning for an index that the target does not get. redis-om creates no index while its marker key exists."""
+def describe_refused(name: bytes, reason: str, aliases: Sequence[bytes] = ()) -> str:
+    """Names an index that the target cannot have. redis-om creates no index while its marker key exists."""
     shown = printable(name)
     with_aliases = f" (with the aliases {printable(b', '.join(aliases))})" if aliases else ""
     return (
-        f"the search index '{shown}'{with_aliases} is not copied: {printable(reason)}. Its documents are imported. "
-        f"Create it with FT.CREATE, or if redis-om created it, delete the key '{shown}:hash' at the target"
+        f"the search index '{shown}'{with_aliases}: {printable(reason)}. After the import, "
+        f"create it with FT.CREATE, or if redis-om created it, delete the key '{shown}:hash' at the target"
     )
 
 

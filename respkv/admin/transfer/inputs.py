@@ -13,13 +13,13 @@ import shutil
 import sys
 import tempfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import IO, Final
 
-from respkv.admin.transfer import OnProgress
+from respkv.admin.transfer import OnIncomplete, OnProgress
 from respkv.admin.transfer.aof import parser
 from respkv.admin.transfer.aof.replay import Part, convert
 from respkv.admin.transfer.files import FileError, is_rdb
@@ -34,7 +34,7 @@ _MANIFEST_SUFFIX: Final = ".manifest"
 def open_as_rdb(
     path: Path | None,
     on_progress: OnProgress,
-    warn: Callable[[str], None],
+    on_incomplete: OnIncomplete,
     unsupported: Unsupported,
 ) -> Iterator[IO[bytes]]:
     """Yields an RDB file with the data of `path`, or of standard input if it is None.
@@ -57,7 +57,9 @@ def open_as_rdb(
             if not data:
                 raise FileError("the file is empty")
             if path is not None and (manifest := _manifest_listing(path)):
-                warn(f"{path} is only one part of an append-only log; import {manifest} to get all of its data")
+                on_incomplete(
+                    f"{path} is only one part of an append-only log; import {manifest} to get all of its data"
+                )
             if not parser.is_aof(data):
                 if not is_rdb(data):
                     raise FileError("not an RDB file or an append-only file")
@@ -66,7 +68,7 @@ def open_as_rdb(
             parts = [Part(path.name if path else "standard input", data)]
         converted = closing.enter_context(tempfile.TemporaryFile())
         with naming(tempfile.gettempdir()):
-            convert(parts, converted, on_progress, warn, unsupported)
+            convert(parts, converted, on_progress, on_incomplete, unsupported)
             converted.flush()
         yield converted
 

@@ -1,70 +1,110 @@
 """Takes a snapshot with SCAN and DUMP from a server that refuses PSYNC, as hosted Redis services do.
 
-The snapshot is not one point in time. Each key is read atomically, but at its own moment, and a key that is created or
-renamed during the scan may be missed. SCAN may return a key twice, so the names already seen are kept in a temporary
-SQLite database on disk.
+Each key is read at its own moment, and one that is created or renamed during the scan may be missed. A second scan
+therefore checks that nothing has changed. The keys of the first are kept in a temporary SQLite database on disk, which
+also detects that SCAN has returned a key twice.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+import zlib
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from typing import Any
+from typing import Any, Final
 
 import hiredis
 
 from respkv.admin.client import Address, ClientError, error_code, is_transient, parse_info
-from respkv.admin.transfer import OnProgress
-from respkv.admin.transfer.comparing import batches, databases, keys_of
-from respkv.admin.transfer.definitions import is_server_failure
+from respkv.admin.transfer import OnIncomplete, OnProgress
+from respkv.admin.transfer.comparing import TTL_SLACK_MS, batches, databases, keys_of
+from respkv.admin.transfer.definitions import is_server_failure, read_libraries
 from respkv.admin.transfer.files import REDIS_VERSION_FIELD, FileError, Output, Writer
 from respkv.admin.transfer.pipeline import ReadingPipeline, checked
-from respkv.admin.transfer.target.indexes import declarations_at
+from respkv.admin.transfer.target.indexes import declarations_to_copy
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.errors import is_unknown_command
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.values import VALKEY_VERSION
+from respkv.printable import printable
 from respkv.system.clock import SYSTEM_CLOCK
+
+_Keys = Iterator[tuple[int, bytes, int, bytes]]
+"""The database, name, expiry and DUMP payload of each key."""
+_EXPIRE_MS_MAX: Final = (1 << 63) - 1
 
 
 def write_snapshot(
     masters: Sequence[Address],
     output: Output,
     on_progress: OnProgress,
-    warn: Callable[[str], None],
+    on_incomplete: OnIncomplete,
+    unsupported: Unsupported,
     only_database: int | None,
 ) -> None:
-    """Writes the keys and functions of one server, or of all masters of a Redis Cluster, as an RDB file.
+    """Writes the keys and definitions of one server, or of all masters of a Redis Cluster, as an RDB file.
 
     Raises ClientError if a request fails or slots move during the scan, FileError if the masters use incompatible RDB
     versions or the temporary directory is unwritable, and OSError if other I/O fails.
     """
-    writer, aux = None, {REDIS_VERSION_FIELD: _redis_version(masters[0]).encode()}
+    libraries = _libraries(masters, on_incomplete)
+    declarations = [] if only_database else declarations_to_copy(masters[0], unsupported, on_incomplete)
+    aux = {REDIS_VERSION_FIELD: _redis_version(masters[0]).encode()}
+    first = _scan(masters, lambda done, total: on_progress(done, 2 * total), only_database)
+    second = _scan(masters, lambda done, total: on_progress(total + done, 2 * total), only_database)
     try:
         with failing_if_slots_move(masters), closing(sqlite3.connect("")) as seen:
-            seen.execute("CREATE TABLE seen (db INTEGER, name BLOB, PRIMARY KEY (db, name)) WITHOUT ROWID")
-            for database, name, expire_ms, payload in _scan(masters, on_progress, only_database):
-                if not seen.execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", (database, name)).rowcount:
-                    continue
-                version = rdb.version_of(payload)
-                writer = writer or Writer(output, version, aux)
-                if (version >= VALKEY_VERSION) != (writer.version >= VALKEY_VERSION):  # their type codes conflict
-                    raise FileError("the masters use incompatible RDB versions; finish upgrading them first")
-                writer.add(database, name, expire_ms, payload)
+            writer = _write_keys(first, seen, output, aux)
+            changed = _changed_key(second, seen)
     except sqlite3.Error as error:
         raise FileError(f"cannot write to the temporary directory: {error}") from None
-    writer = writer or Writer(output, aux=aux)
-    with ReadingPipeline(masters[0]) as server:
-        libraries = server.ask([("FUNCTION", "DUMP")])[0]
-    if isinstance(libraries, bytes):
-        writer.add_libraries(libraries)
-    elif is_server_failure(libraries):
-        checked(libraries)
-    else:
-        warn(f"functions are not copied, if the source has any: {libraries}")
-    if not only_database:
-        writer.add_declarations(declarations_at(masters[0], warn))
+    if changed is not None:
+        on_incomplete(
+            f"the source's key '{printable(changed[:60])}' changed during the scan, so the copy is not one point in "
+            "time; stop all writes first"
+        )
+    writer.add_libraries(rdb.dump_libraries(libraries))
+    writer.add_declarations(declarations)
     writer.close()
+
+
+def _libraries(masters: Sequence[Address], on_incomplete: OnIncomplete) -> list[bytes]:
+    found: dict[bytes, None] = {}
+    try:
+        for master in masters:
+            with ReadingPipeline(master) as server:
+                found |= dict.fromkeys(read_libraries(server.ask).values())
+    except ClientError as error:
+        if is_server_failure(error):
+            raise
+        on_incomplete(f"the source's functions cannot be listed: {error}")
+    return list(found)
+
+
+def _write_keys(keys: _Keys, seen: sqlite3.Connection, output: Output, aux: dict[bytes, bytes]) -> Writer:
+    """Begins an RDB file of the version that the payloads have, and records the keys in `seen`."""
+    writer = None
+    seen.execute("CREATE TABLE seen (db, name, expire_ms, crc, is_confirmed, PRIMARY KEY (db, name)) WITHOUT ROWID")
+    for database, name, expire_ms, payload in keys:
+        row = database, name, expire_ms, zlib.crc32(payload)
+        if not seen.execute("INSERT OR IGNORE INTO seen VALUES (?, ?, ?, ?, 0)", row).rowcount:
+            continue
+        version = rdb.version_of(payload)
+        writer = writer or Writer(output, version, aux)
+        if (version >= VALKEY_VERSION) != (writer.version >= VALKEY_VERSION):  # their type codes conflict
+            raise FileError("the masters use incompatible RDB versions; finish upgrading them first")
+        writer.add(database, name, expire_ms, payload)
+    return writer or Writer(output, aux=aux)
+
+
+def _changed_key(keys: _Keys, seen: sqlite3.Connection) -> bytes | None:
+    """Returns a key in which `keys` differ from `seen`, other than by having expired."""
+    confirm = "UPDATE seen SET is_confirmed = 1 WHERE db = ? AND name = ? AND abs(expire_ms - ?) <= ? AND crc = ?"
+    for database, name, expire_ms, payload in keys:
+        if not seen.execute(confirm, (database, name, expire_ms, TTL_SLACK_MS, zlib.crc32(payload))).rowcount:
+            return name
+    deleted = "SELECT name FROM seen WHERE NOT is_confirmed AND expire_ms NOT BETWEEN 1 AND ?"
+    return next((name for (name,) in seen.execute(deleted, [SYSTEM_CLOCK.unix_ms() + TTL_SLACK_MS])), None)
 
 
 def _redis_version(master: Address) -> str:
@@ -73,10 +113,7 @@ def _redis_version(master: Address) -> str:
     return parse_info(info.decode(errors="replace")).get("redis_version", "") if isinstance(info, bytes) else ""
 
 
-def _scan(
-    masters: Sequence[Address], on_progress: OnProgress, only_database: int | None
-) -> Iterator[tuple[int, bytes, int, bytes]]:
-    """Yields the database, name, expiry and DUMP payload of each key."""
+def _scan(masters: Sequence[Address], on_progress: OnProgress, only_database: int | None) -> _Keys:
     counts, done = [], 0
     for master in masters:
         with ReadingPipeline(master) as server:
@@ -106,7 +143,7 @@ def _dump(server: ReadingPipeline, names: list[bytes], *, has_expiretime: bool) 
         if not isinstance(payload, bytes) or len(payload) <= rdb.OVERHEAD_BYTES or not isinstance(expiry, int):
             raise ClientError(f"the source sent an invalid reply for key {name!r}; import an RDB file instead")
         base_ms = 0 if has_expiretime else SYSTEM_CLOCK.unix_ms()
-        yield name, base_ms + expiry if expiry >= 0 else 0, payload
+        yield name, min(base_ms + expiry, _EXPIRE_MS_MAX) if expiry >= 0 else 0, payload
 
 
 def _ask_each(server: ReadingPipeline, names: list[bytes], expiry_command: str) -> Iterator[tuple[bytes, list[Any]]]:
@@ -128,7 +165,7 @@ def failing_if_slots_move(masters: Sequence[Address]) -> Iterator[None]:
     slots = _slot_ranges(masters)
     yield
     if _slot_ranges(masters) != slots:
-        raise ClientError("slots moved between the masters during the copy, so keys may be missing; run it again")
+        raise ClientError("slots moved between the masters while they were read, so keys may be missed; run it again")
 
 
 def _slot_ranges(masters: Sequence[Address]) -> list[Any]:

@@ -18,10 +18,10 @@ from mmap import mmap
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from respkv.admin.transfer import OnProgress, files
+from respkv.admin.transfer import OnIncomplete, OnProgress, files
 from respkv.admin.transfer.aof import parser
 from respkv.admin.transfer.aof.scratch import FROZEN_MS, ScratchShard
-from respkv.admin.transfer.declarations import CREATE, not_imported
+from respkv.admin.transfer.declarations import CREATE, describe_refused
 from respkv.admin.transfer.files import Declaration, FileError, Item, Library, Output, Writer
 from respkv.admin.transfer.rewriting import (
     EXPIRY_COMMANDS,
@@ -72,7 +72,7 @@ def convert(
     parts: Sequence[Part],
     output: Output,
     on_progress: OnProgress,
-    warn: Callable[[str], None],
+    on_incomplete: OnIncomplete,
     unsupported: Unsupported,
 ) -> None:
     """Writes an RDB file to `output` with the keys and functions that Redis would have after loading `parts`.
@@ -97,7 +97,7 @@ def convert(
                     problem = f"{part.name} ends with an incomplete command or transaction at byte {end}"
                     if part is not parts[-1]:
                         raise FileError(f"{problem}, but it is not the last file of the log; writes are missing")
-                    warn(f"{problem}; its last {len(part.data) - end} bytes are ignored, as Redis ignores them")
+                    on_incomplete(f"{problem}: its server has crashed or is still writing, or the copy is truncated")
             replay.write(output)
     except StorageError as error:
         raise FileError(f"cannot replay the log in {tempfile.gettempdir()}: {error}") from None
@@ -122,8 +122,8 @@ class _Replay:
 
     def load(self, data: bytes | mmap) -> int:
         """Applies one file, and returns the offset after its last complete command or transaction."""
-        warn = self._unsupported.warn_of_foreign_indexes
-        start = files.check_prefix(data, on_foreign_indexes=warn) if files.is_rdb(data) else 0
+        on_foreign_indexes = self._unsupported.add_foreign_indexes
+        start = files.check_prefix(data, on_foreign_indexes=on_foreign_indexes) if files.is_rdb(data) else 0
         end, database = parser.complete_end(data, start), 0
         if start and (version := files.aux_field(data, files.REDIS_VERSION_FIELD)):
             self._aux[files.REDIS_VERSION_FIELD] = version
@@ -249,7 +249,7 @@ class _Replay:
                 return
             reason = f"which failed with `{failure[1].text}`"
             if command[0] == CREATE:  # as for a foreign index in an RDB file
-                self._unsupported.warn(not_imported(command[1], failure[1].text))
+                self._unsupported.add_definition(describe_refused(command[1], failure[1].text))
                 return
         self._unsupported.add("command", f"named {printable(command[0][:40])}, {reason}", command[1])
 

@@ -9,17 +9,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from respkv.admin.transfer.declarations import ALIAS_ADD, CREATE, Converted, not_imported
+from respkv.admin.transfer.declarations import ALIAS_ADD, CREATE, Converted, describe_refused
 from respkv.reply import RespError
 from respkv.search.declaring import create_command, parse_create
 
 
 @dataclass
 class Conversion:
-    """The declarations of the indexes that respkv can create, and a warning and the reason for each other index."""
+    """The declarations of the indexes that respkv can create, and a description and the reason for each other one."""
 
     declarations: list[Converted] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
+    omitted: list[str] = field(default_factory=list)
     refused: dict[bytes, str] = field(default_factory=dict)
 
     def add(self, name: bytes, arguments: Sequence[bytes], aliases: Sequence[bytes] = ()) -> None:
@@ -34,4 +34,4 @@ class Conversion:
 
     def refuse(self, name: bytes, reason: str, aliases: Sequence[bytes] = ()) -> None:
         self.refused[name] = reason
-        self.warnings.append(not_imported(name, reason, aliases))
+        self.omitted.append(describe_refused(name, reason, aliases))

@@ -9,7 +9,7 @@ from respkv.search.declaring import counted
 
 NOT_REVEALED: Final = (
     "the search indexes are read with FT.INFO, which does not reveal aliases, synonyms, PHONETIC, TEMPORARY, "
-    "EF_RUNTIME and EPSILON; they are created without these, so add any aliases with FT.ALIASADD"
+    "EF_RUNTIME and EPSILON"
 )
 _RULE_OPTIONS: Final = {b"key_type": b"ON", b"default_language": b"LANGUAGE", b"default_score": b"SCORE"}
 _VECTOR_OPTIONS: Final = {

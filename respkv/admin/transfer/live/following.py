@@ -27,6 +27,7 @@ from typing import Final, Self
 import hiredis
 
 from respkv.admin.client import Address, ClientError, Outcome, is_transient, outcome_of
+from respkv.admin.transfer.declarations import Command
 from respkv.admin.transfer.files import Declaration, Item, Key, Library, unsupported_type_in
 from respkv.admin.transfer.live.batches import PlannedWrite, ReplayBatch, WriteGroup
 from respkv.admin.transfer.live.deadlines import NEVER, Deadlines
@@ -109,8 +110,8 @@ class Following:
 
     Raises ClientError when the import cannot continue.
 
-    With `only_database`, writes to the other databases are ignored. `warn` reports the search commands that the target
-    rejects, and the data that `skips_unsupported` omits (`respkv.admin.transfer.live.skipping`).
+    With `only_database`, writes to the other databases are ignored. `warn` reports the search commands and the data
+    that `skips_unsupported` omits (`respkv.admin.transfer.live.skipping`).
     """
 
     def __init__(
@@ -138,7 +139,7 @@ class Following:
         self._only_database = only_database
         self._databases = {only_database or 0}
         self._stale: dict[bytes, None] = {}
-        self._libraries: dict[bytes, _Master] = {}  # the first master whose snapshot has each
+        self._definitions: dict[bytes | Command, _Master] = {}  # the first master whose snapshot has each
         self._copy_at = 0.0
 
     @property
@@ -167,9 +168,9 @@ class Following:
         """
         master = self._masters[-1]
         if isinstance(item, Declaration):
-            return True
+            return self._definitions.setdefault(item.command, master) is master
         if isinstance(item, Library):
-            return self._libraries.setdefault(item.payload, master) is master
+            return self._definitions.setdefault(item.payload, master) is master
         self._databases.add(item.position.database)
         if self._holders and not self._holders.accepts(master, item.name):
             self._mark_stale([item.name])
@@ -323,7 +324,10 @@ class Following:
         """Executes FLUSHALL, SWAPDB, FUNCTION and the like. An error is fatal, except for SWAPDB."""
         name = write.command[0]
         if changes_indexes(write.command):
-            replay_index_change(self._target, write.command, self._warn)
+            if unsupported := replay_index_change(self._target, write.command):
+                if not self._skipping:
+                    raise CannotContinue(f"cannot import {unsupported}", alternative=", and with --skip-unsupported")
+                self._warn(f"skipping {unsupported}")
             return
         if name in _FLUSHING and self._holders:
             raise CannotContinue(f"one of several masters ran {name.decode()}")

@@ -8,7 +8,6 @@ so the next import removes a staging key that an interrupted one has left.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
 from functools import partial
 from itertools import count
 from typing import Any, Final, Literal
@@ -16,16 +15,17 @@ from typing import Any, Final, Literal
 import hiredis
 
 from respkv.admin.client import error_code
-from respkv.admin.transfer.declarations import CREATE, Command, Converted, not_imported
+from respkv.admin.transfer.declarations import CREATE, Command, Converted
 from respkv.admin.transfer.files import Declaration, Item, Key, Library, Position
 from respkv.admin.transfer.target.connection import Target, TargetError
-from respkv.admin.transfer.target.indexes import is_skippable
+from respkv.admin.transfer.target.doubts import check_written
+from respkv.admin.transfer.target.indexes import describe_rejected, is_skippable
 from respkv.admin.transfer.target.pieces import is_large, restoring, string_in
 from respkv.admin.transfer.target.tally import Tally
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.errors import KnownError, busy_key
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.values import KEY_BYTES_MAX
-from respkv.printable import printable
 
 OnExisting = Literal["fail", "keep", "replace"]
 """What an import does with a key, library, index or alias that the target already has."""
@@ -52,15 +52,16 @@ class Restorer:
     """Restores the items of one RDB file, in the order of their positions. Every method may raise ClientError."""
 
     def __init__(
-        self, target: Target[Position], tally: Tally, on_existing: OnExisting, warn: Callable[[str], None]
+        self, target: Target[Position], tally: Tally, on_existing: OnExisting, unsupported: Unsupported
     ) -> None:
-        self._warn = warn
+        self._unsupported = unsupported
         self._target = target
         self._tally = tally
         self._on_existing = on_existing
         self._last_at = 0  # the offset of the furthest item that was submitted
         self._unfinished: set[int] = set()  # the offsets of the submitted items that have no outcome yet
         self._maybe_written: set[int] = set()  # those of the items that an unacknowledged command may have written
+        self._doubtful: list[Item] = []  # those of them whose names were taken when they were sent again
         self._declared: set[Command] = set()  # the finished declarations, which may share an offset
         self._absent_at: int | None = None  # that of the last huge string that the target did not have
 
@@ -69,6 +70,12 @@ class Restorer:
         commands = self._target.reconnect()
         self._maybe_written.update(each.tag.at for each in commands if each.may_be_applied)
         return commands[0].tag
+
+    def finish(self) -> None:
+        """Waits for the outcome of all items."""
+        self._target.flush()
+        for item in self._doubtful:
+            check_written(self._target, item)
 
     def skip(self, key: Key) -> None:
         """Counts a key that the caller copies in another way."""
@@ -111,30 +118,33 @@ class Restorer:
             command = b"FT.ALIASUPDATE", *command[1:]
 
         def accepts(reply: Any) -> bool:
-            if is_converted or not isinstance(reply, hiredis.ReplyError):
-                return is_skippable(reply)
             error = KnownError.of(reply)
+            if not isinstance(reply, hiredis.ReplyError) or (is_converted and error not in _REMOVALS):
+                return is_skippable(reply)
             if self._on_existing == "fail":
                 exists = error in (KnownError.INDEX_EXISTS, KnownError.ALIAS_EXISTS)
-                return exists and item.position.at in self._maybe_written
+                return exists and self._may_have_written(item)
             # An alias has no index if an existing alias was kept in place of that index.
             return error in _REMOVALS or (not replaces and error is KnownError.NOT_AN_INDEX_NAME)
 
         reply = self._target.call(0, command, item.position, accepts)
         conflict = KnownError.of(reply)
         if is_converted and isinstance(reply, hiredis.ReplyError) and conflict not in _REMOVALS:
-            alias = f"the alias '{printable(command[1])}' is not copied: {printable(reply)}"
-            self._warn(not_imported(command[1], str(reply)) if command[0] == CREATE else alias)
+            self._unsupported.add_definition(describe_rejected(command, reply))
+            self._unsupported.report()
         elif conflict and replaces:
             self._target.add(0, (_REMOVALS[conflict], command[1]), item.position)
             self._target.add(0, command, item.position)
             self._target.flush()
         elif conflict and self._on_existing == "keep":
             self._tally.kept_declarations += 1
-        elif conflict and is_converted and item.position.at not in self._maybe_written:
-            # This is no error, because the application may have created the index at the target in advance.
-            name = printable(command[1])
-            self._warn(f"the target keeps its different search index or alias '{name}'; --replace overwrites it")
+
+    def _may_have_written(self, item: Item) -> bool:
+        """Whether an earlier attempt may be why the item's name is taken. If so, `finish` checks that."""
+        if item.position.at not in self._maybe_written:
+            return False
+        self._doubtful.append(item)
+        return True
 
     def _restore_string(self, key: Key, value: bytes) -> None:
         replaces, database = self._on_existing == "replace", key.position.database
@@ -180,15 +190,15 @@ class Restorer:
 
     def _submit(self, key: Key, command: Any) -> None:
         """Submits the one command that writes `key`."""
-        on_reply = partial(self._key_replied, key.position)
+        on_reply = partial(self._key_replied, key)
         self._target.add(key.position.database, command, key.position, on_reply=on_reply)
 
-    def _key_replied(self, position: Position, reply: Any) -> bool:
+    def _key_replied(self, key: Key, reply: Any) -> bool:
         is_error = isinstance(reply, hiredis.ReplyError)
         if is_error and error_code(reply) != "BUSYKEY":
             self._tally.unconfirmed -= 1
             return False
-        return self._count(position, exists=is_error or reply is None)
+        return self._count(key, exists=is_error or reply is None)
 
     def _library_replied(self, library: Library, reply: Any) -> bool:
         self._unfinished.remove(library.position.at)
@@ -197,24 +207,23 @@ class Restorer:
         if KnownError.of(reply) not in (KnownError.LIBRARY_EXISTS, KnownError.FUNCTION_EXISTS):
             return False
         self._tally.kept_libraries += self._on_existing == "keep"
-        return self._on_existing == "keep" or library.position.at in self._maybe_written
+        return self._on_existing == "keep" or self._may_have_written(library)
 
     def _finish(self, key: Key, *, exists: bool) -> None:
-        if not self._count(key.position, exists=exists):
+        if not self._count(key, exists=exists):
             raise TargetError(f"{busy_key().text} ({key.name[:60].decode(errors='replace')})", "BUSYKEY")
 
-    def _count(self, position: Position, *, exists: bool) -> bool:
+    def _count(self, key: Key, *, exists: bool) -> bool:
         """Counts a key that was written, or was not because it `exists`. Returns whether the import may continue."""
-        self._unfinished.remove(position.at)
+        self._unfinished.remove(key.position.at)
         tally = self._tally
         tally.unconfirmed -= 1
         if not exists:
             tally.copied += 1
         elif self._on_existing == "keep":
             tally.kept += 1
-        elif position.at in self._maybe_written:
+        elif self._may_have_written(key):
             tally.copied += 1
-            tally.doubtful += 1
         else:
             return False
         return True

@@ -18,8 +18,6 @@ class Tally:
         kept_declarations: the same for search indexes and aliases.
         arriving: the keys that were left out because their slots still belonged to another master.
         unconfirmed: the keys that were submitted, but have no reply yet.
-        doubtful: the copied keys that existed when they were sent again after a failure. The first attempt may have
-            written them, or the target had them before.
         followed: the writes of a running source that were replayed after its snapshot.
         skipped: those of the followed writes that were skipped because they use unsupported data.
         is_partial: the target may have been changed, and the import has not finished.
@@ -31,7 +29,6 @@ class Tally:
     kept_declarations: int = 0
     arriving: int = 0
     unconfirmed: int = 0
-    doubtful: int = 0
     followed: int = 0
     skipped: int = 0
     is_partial: bool = False

@@ -1,4 +1,4 @@
-"""Collects the keys and commands that respkv cannot import, so that they are reported before anything is written."""
+"""Collects the keys, commands and search indexes that respkv cannot import, to report them before the copy."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Unsupported:
         self.skips = skips
         self._counts: Counter[tuple[str, str]] = Counter()
         self._examples: dict[tuple[str, str], list[bytes]] = {}
-        self._warned: set[str] = set()
+        self._definitions: dict[str, bool] = {}  # whether each has been reported
 
     def add(self, noun: str, reason: str, key: bytes) -> None:
         """Records one `noun` ("key" or "command"). `reason` is printed after the count: "2 keys of type array"."""
@@ -39,26 +39,27 @@ class Unsupported:
         if len(examples) < _EXAMPLES_MAX and shown not in examples:
             examples.append(shown)
 
-    def warn(self, text: str) -> None:
-        """Reports `text` once, although all masters of a cluster have the same indexes."""
-        if text not in self._warned:
-            self._warned.add(text)
-            self._report(f"warning: {text}")
+    def add_definition(self, description: str) -> None:
+        """Records a search index or alias. It is reported once, although all masters of a cluster have it."""
+        self._definitions.setdefault(description, False)
 
-    def warn_of_foreign_indexes(self, conversion: Conversion | None) -> None:
-        """Foreign indexes do not stop an import, because they hold no data of their own."""
-        for text in conversion.warnings if conversion else [FOREIGN_INDEXES]:
-            self.warn(text)
+    def add_foreign_indexes(self, conversion: Conversion | None) -> None:
+        for description in conversion.omitted if conversion else [FOREIGN_INDEXES]:
+            self.add_definition(description)
 
     def report(self) -> None:
-        """Reports and clears the unsupported keys and commands. Raises FileError if there are any, unless `skips`."""
+        """Reports what was recorded since the last call. Raises FileError if there is anything, unless `skips`."""
+        verdict = "warning: skipping" if self.skips else "cannot import"
+        definitions = [description for description, is_reported in self._definitions.items() if not is_reported]
+        self._definitions = dict.fromkeys(self._definitions, True)
+        for description in definitions:
+            self._report(f"{verdict} {description}")
         counts, examples = self._counts, self._examples
         self._counts, self._examples = Counter(), {}
         for (noun, reason), count in counts.items():
             names = ", ".join(repr(name.decode(errors="replace")) for name in examples[noun, reason])
-            verdict = "warning: skipping" if self.skips else "cannot import"
             self._report(f"{verdict} {count} {noun}{'s' * (count > 1)} {reason} (for example {names})")
-        if counts and not self.skips:
+        if (counts or definitions) and not self.skips:
             raise FileError("the source has unsupported data; --skip-unsupported imports everything else")
 
 

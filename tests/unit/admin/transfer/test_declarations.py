@@ -44,16 +44,16 @@ def test_the_replicated_forms_of_search_commands_are_replayed() -> None:
 def test_an_unsupported_search_command_is_reported_and_harms_no_key() -> None:
     (key,), lines = replayed("SET a 1; FT._CREATEIFNX a SCHEMA x GEOSHAPE; FT.SYNUPDATE a group word")
     assert key.name == b"a"
-    assert "index 'a' is not copied: ERR the field type GEOSHAPE is not supported" in lines[0]
+    assert "skipping the search index 'a': ERR the field type GEOSHAPE is not supported" in lines[0]
     assert "FT.SYNUPDATE" in lines[1]
 
 
 @pytest.mark.parametrize("count", [0, 1])
-def test_indexes_in_an_unknown_format_are_skipped_with_a_warning(count: int) -> None:
+def test_indexes_in_an_unknown_format_are_unsupported(count: int) -> None:
     indexes = (b"\5" + encode_string(b"private format")) * count
     metadata = b"\xf7" + encode_length(FT_INDEX0_ID) + bytes((2, 1, 2, count)) + indexes + b"\0"
     (key,), lines = replayed("SET a 1", b"REDIS0011" + metadata + b"\xff" + bytes(8))
-    assert (key.name, lines) == (b"a", [f"warning: {FOREIGN_INDEXES}"] * count)
+    assert (key.name, lines) == (b"a", [f"warning: skipping {FOREIGN_INDEXES}"] * count)
 
 
 @pytest.mark.parametrize("value", [b"\xc1", encode((b"FT.CREATE",)), encode((b"SET", b"key", b"value"))])
@@ -65,8 +65,6 @@ def test_a_file_can_hold_no_other_command(value: bytes) -> None:
 
 
 @pytest.mark.parametrize(("error", "count"), [("ERR Index already exists", 0), ("ERR GEO is not supported", 1)])
-def test_a_followed_search_command_that_fails_does_not_stop_the_import(error: str, count: int) -> None:
-    warnings = []
+def test_a_followed_search_command_is_unsupported_if_it_fails(error: str, count: int) -> None:
     target = Mock(repeating=lambda action: action(), call=lambda *_: hiredis.ReplyError(error))
-    replay_index_change(target, for_client(b"FT._CREATEIFNX a SCHEMA x GEO".split()), warnings.append)
-    assert len(warnings) == count
+    assert bool(replay_index_change(target, for_client(b"FT._CREATEIFNX a SCHEMA x GEO".split()))) == count

@@ -23,7 +23,7 @@ CONTENT = b"REDIS0010" + bytes(10_000)
 
 @pytest.fixture(autouse=True)
 def fake_backup(monkeypatch: pytest.MonkeyPatch) -> None:
-    def export(output: BinaryIO, *_: object, with_users: bool) -> int:
+    def export(output: BinaryIO, *_: object, **_options: bool) -> int:
         SyncedWriter(output).write(CONTENT)
         return 0
 
@@ -43,7 +43,7 @@ def test_any_other_name_selects_no_compression(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("failure", [ClientError("no answer"), OSError(28, "No space left"), KeyboardInterrupt()])
 def test_a_failed_export_changes_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: Exception) -> None:
-    def export(output: BinaryIO, *_: object, with_users: bool) -> int:
+    def export(output: BinaryIO, *_: object, **_options: bool) -> int:
         output.write(CONTENT)
         raise failure
 
@@ -80,7 +80,7 @@ def test_only_the_owner_can_read_a_new_file_and_its_temporary_file(tmp_path: Pat
 
 def test_a_file_that_appears_during_the_export_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "dump.rdb"
-    monkeypatch.setattr(transfer, "_export", lambda *_, with_users: file.write_bytes(b"another export"))
+    monkeypatch.setattr(transfer, "_export", lambda *_, **_options: file.write_bytes(b"another export"))
     with pytest.raises(FileExistsError):
         transfer.run_export(file, "unused")
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"another export"]

@@ -1,0 +1,118 @@
+"""The last phase of `respkv import` from a running server: replays its writes, and reports the progress."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from threading import Event
+from typing import Final
+
+from respkv.admin.client import Address, ClientError, is_transient
+from respkv.admin.transfer.live.following import Following
+from respkv.admin.transfer.live.replication import Replication
+from respkv.admin.transfer.source import (
+    CannotContinue,
+    check_masters,
+)
+from respkv.admin.transfer.target.tally import Tally, describe_skipped
+from respkv.cli.status import human_bytes
+from respkv.printable import counted, printable
+from respkv.system import signals
+
+_IDLE_S: Final = 0.02
+_REPORT_INTERVAL_S: Final = 5.0
+_COPY_TIMEOUT_S: Final = 60.0
+
+
+@contextmanager
+def reporting_progress(following: Following, tally: Tally) -> Iterator[None]:
+    """Records in `tally` how many writes were followed, and adds the number of stale keys to an error."""
+    tally.is_partial = True  # even if the snapshot was empty
+    try:
+        yield
+    except ClientError as error:
+        if following.stale_count:
+            stale = f"{counted(following.stale_count, 'key')} could not be copied again and may be wrong or missing"
+            error.args = (f"{stale}: {error}",)
+        raise
+    finally:
+        tally.followed, tally.skipped = following.write_count, following.skip_count
+
+
+@contextmanager
+def ctrl_c() -> Iterator[Event]:
+    """Yields an event that the first Ctrl-C sets. A second Ctrl-C raises KeyboardInterrupt as usual."""
+    pressed = Event()
+
+    def press(_number: int) -> None:
+        handling.close()
+        pressed.set()
+
+    with ExitStack() as handling:
+        handling.enter_context(signals.handle([signal.SIGINT], press))
+        yield pressed
+
+
+def follow(
+    following: Following, replications: list[Replication], masters: dict[str, Address], stop_requested: Event
+) -> None:
+    """Replays the source's writes on the target and reports progress until `stop_requested` is set."""
+    report_at = 0.0
+    while not stop_requested.is_set():
+        is_busy = following.advance()
+        if time.monotonic() >= report_at:
+            report_at = time.monotonic() + _REPORT_INTERVAL_S
+            print(f"{describe_progress(following)}, {_describe_lag(following, replications, masters)}", flush=True)
+        if not is_busy:
+            time.sleep(_IDLE_S)
+
+
+def finish(following: Following, replications: list[Replication], masters: dict[str, Address]) -> None:
+    """Replays on the target every write that the source has executed so far."""
+    _catch_up(following, replications)
+    if len(replications) > 1:
+        # A key that one master deleted before its final offset may have arrived at another after that one's.
+        following.replays = False
+        _catch_up(following, replications)
+    check_masters(masters)
+
+
+def _catch_up(following: Following, replications: list[Replication]) -> None:
+    ends = [replication.source_offset() for replication in replications]
+    copied_at = time.monotonic()
+    while following.stale_count or any(
+        each.consumed_offset < end for each, end in zip(replications, ends, strict=True)
+    ):
+        if not following.advance():
+            time.sleep(_IDLE_S)
+        if not (problem := following.copy_error or _objection(replications)):
+            copied_at = time.monotonic()
+        elif time.monotonic() - copied_at > _COPY_TIMEOUT_S:
+            raise CannotContinue(problem)
+
+
+def _objection(replications: list[Replication]) -> str:
+    return next((each.objection for each in replications if each.objection), "")
+
+
+def describe_progress(following: Following) -> str:
+    copied = f" ({counted(following.copy_count, 'key')} copied again)" if following.copy_count else ""
+    return f"{counted(following.write_count, 'write')} followed{describe_skipped(following.skip_count)}{copied}"
+
+
+def _describe_lag(following: Following, replications: list[Replication], masters: dict[str, Address]) -> str:
+    """Describes how far the target is behind. Raises ClientError if the source has a master that is not followed."""
+    try:
+        check_masters(masters)
+        missing = sum(max(0, each.source_offset() - each.consumed_offset) for each in replications)
+    except ClientError as error:
+        if not is_transient(error):
+            raise
+        return printable(error)
+    if following.stale_count:
+        return f"{counted(following.stale_count, 'key')} missing: {following.copy_error}"
+    if objection := _objection(replications):
+        return f"paused with {human_bytes(missing)} missing: {objection}"
+    return f"{human_bytes(missing)} missing" if missing else "nothing is missing"
