@@ -275,8 +275,8 @@ For example:
 
 From a running server it copies a snapshot and then follows new writes, as a
 replica would. To migrate without loss, stop writing to the old server, press
-Ctrl-C, and then point clients at the new one. A server that refuses PSYNC is
-copied once with SCAN and DUMP, which is not one point in time.
+Ctrl-C, and then point clients at the new one. A server that refuses PSYNC needs
+--once, and must get no writes while it is copied with SCAN and DUMP.
 
 An existing key stops the import, unless --keep-existing or --replace is given.
 After an interruption, run it again: with one of these for a file, or with an
@@ -304,9 +304,8 @@ For example:
 
     respkv compare redis://10.0.0.1:6379 --url localhost:7001
 
-It also compares function libraries, search indexes and their aliases, and warns
-if a server does not let it read them. The exit status is 0 if it has found no
-difference, otherwise 1.
+It also compares function libraries, search indexes and their aliases. The exit
+status is 0 if it has compared everything and found no difference, otherwise 1.
 """
 
 EXAMPLE = """Prints a configuration or deployment file.
@@ -644,7 +643,9 @@ _SOURCE = (
     f"redis://[[user]:password@]host:port[/database]. {LIST_HELP} {_SOURCE_PASSWORD} [default: standard input]"
 )
 _OTHER_SERVER = f"The other server: redis://host:port[/database]. {LIST_HELP} {_SOURCE_PASSWORD}"
-_SKIP = "Omit keys of unsupported types, databases that the target lacks, and later writes to them."
+_SKIP = "Omit unsupported keys and search indexes, databases that the target lacks, and later writes to them."
+_PARTIAL_SOURCE = "Import a source that cannot be read completely, such as a truncated append-only file."
+_WITHOUT_CUT = "Export the shards at different points in time if the cluster cannot do it at one."
 _FILE = "The file to write; it must not exist. A name that ends in .gz selects gzip. [default: standard output]"
 
 
@@ -658,6 +659,7 @@ def _import(
     keep_existing: Annotated[bool, Parameter(help="Add only keys that do not exist.")] = False,
     once: Annotated[bool, Parameter(help="Copy a snapshot without following new writes.")] = False,
     skip_unsupported: Annotated[bool, Parameter(help=_SKIP)] = False,
+    allow_incomplete: Annotated[bool, Parameter(help=_PARTIAL_SOURCE)] = False,
     users: Annotated[bool, Parameter(help="Also restore the ACL users of a backup.")] = False,
     tls: TlsFlags = NO_TLS,
     source_tls: SourceTlsFlags = NO_SOURCE_TLS,
@@ -668,8 +670,8 @@ def _import(
     source_url, url = source_tls.urls(source if transfer.is_address(source) else "", url, tls)
     source = source_url or source
     return transfer.run_import(
-        source, url, replaces=replace, keeps_existing=keep_existing, once=once,
-        skips_unsupported=skip_unsupported, with_users=users, tunables=Tunables.from_environment(),
+        source, url, replaces=replace, keeps_existing=keep_existing, once=once, skips_unsupported=skip_unsupported,
+        allows_incomplete=allow_incomplete, with_users=users, tunables=Tunables.from_environment(),
     )  # fmt: skip
 
 
@@ -681,16 +683,18 @@ def _export(
     url: Url = DEFAULT_URL,
     users: Annotated[bool, Parameter(help="Include the ACL users and their password hashes.")] = False,
     replace: Annotated[bool, Parameter(help="Replace FILE if the export succeeds.")] = False,
+    allow_incomplete: Annotated[bool, Parameter(help=_WITHOUT_CUT)] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import transfer
 
     url = tls.url(url)
     if file:
-        return transfer.run_export(resolve_path_argument("FILE", file), url, with_users=users, replaces=replace)
+        path = resolve_path_argument("FILE", file)
+        return transfer.run_export(path, url, with_users=users, replaces=replace, allows_incomplete=allow_incomplete)
     if replace:
         return refuse("--replace needs FILE")
-    return transfer.run_export_to_stream(url, with_users=users)
+    return transfer.run_export_to_stream(url, with_users=users, allows_incomplete=allow_incomplete)
 
 
 @app.command(name="compare", help=COMPARE)
@@ -699,9 +703,10 @@ def _compare(
     /,
     *,
     url: Url = DEFAULT_URL,
+    allow_incomplete: Annotated[bool, Parameter(help="Ignore definitions that a server does not reveal.")] = False,
     tls: TlsFlags = NO_TLS,
     source_tls: SourceTlsFlags = NO_SOURCE_TLS,
 ) -> int:
     from respkv.cli import transfer
 
-    return transfer.run_compare(*source_tls.urls(source, url, tls))
+    return transfer.run_compare(*source_tls.urls(source, url, tls), allows_incomplete=allow_incomplete)

@@ -116,7 +116,9 @@ def test_a_single_file_with_a_preamble_and_a_truncated_tail(sources: Sources, ne
     base, incremental = next(log.glob("*.base.rdb")), next(log.glob("*.incr.aof"))
     run(new, "SET unrelated 1")
     data = base.read_bytes() + incremental.read_bytes()[:-3]
-    assert "incomplete command or transaction" in cli("import", "-", "--url", new.url, stdin=gzip.compress(data))
+    assert "incomplete command or transaction" in cli(
+        "import", "-", "--url", new.url, "--allow-incomplete", stdin=gzip.compress(data)
+    )
     assert new("MGET", "a", "b", "flushed", "unrelated") == [b"2", None, None, b"1"]
 
 
@@ -137,7 +139,7 @@ def test_a_corrupt_or_partial_log_is_reported(sources: Sources, new: Connection)
         assert message in cli("import", log, "--url", new.url, status=1)
         file.write_bytes(intact)
     assert new("DBSIZE") == 0
-    assert "only one part" in cli("import", incremental, "--url", new.url)
+    assert "only one part" in cli("import", incremental, "--url", new.url, status=1)
 
 
 @each_program
@@ -191,8 +193,8 @@ def test_a_server_without_psync_is_scanned(sources: Sources, new: Connection, pr
     fill(old, "")
     if program != "redis":
         run(old, "HSETEX hash EX 9999 FIELDS 1 a 1; ACL SETUSER default -psync")
-    output = cli("import", old.url, "--url", new.url)
-    assert "not one point in time" in output
+    assert "add --once" in cli("import", old.url, "--url", new.url, status=1)
+    output = cli("import", old.url, "--url", new.url, "--once")
     assert ("`redis-version 8." in output) == old.info("server")["redis_version"].startswith("8.")
     assert_same(old, new)
     assert new("FCALL", "one", 0) == 1
@@ -203,7 +205,7 @@ def test_a_cluster_without_psync_is_scanned(sources: Sources, new: Connection) -
     masters = sources.cluster(2)
     for master, key in zip(masters, "ba", strict=True):
         run(master, f"SET {key} 1; ACL SETUSER default -replconf")
-    assert "2 keys copied" in cli("import", masters[0].url, "--url", new.url)
+    assert "2 keys copied" in cli("import", masters[0].url, "--url", new.url, "--once")
 
 
 def test_existing_keys_are_kept_when_a_cluster_is_imported(sources: Sources, new: Connection) -> None:
