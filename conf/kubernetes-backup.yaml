@@ -44,7 +44,6 @@ spec:
             - run
             - "s3://bucket/prefix"  # or a directory on a volume that you mount
             - --url=redis://respkv:6379  # any ready node, which names the others
-            - --retention=7d
             - --base-every=1d
             - --log-format=json
           env:
@@ -63,4 +62,4 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-# Generated from the Helm chart in conf/chart; checksum 9aea150db6d6.
+# Generated from the Helm chart in conf/chart; checksum 0b829d504766.

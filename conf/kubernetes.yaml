@@ -218,4 +218,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum 40ae833ad879.
+# Generated from the Helm chart in conf/chart; checksum 5dc7c9544647.
