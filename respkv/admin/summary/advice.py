@@ -113,10 +113,14 @@ def impaired_search(nodes: Sequence[NodeStatus]) -> list[str]:
 
 def degraded_node(node: NodeStatus) -> str:
     shortages, cause = node.info.get("degraded", "").split("+"), node.degraded
+    remedies = _REMEDIES
     if "disk" in shortages and node.disk_free_bytes is not None:
         headroom_bytes = int(node.info["disk_headroom_bytes"])
-        cause += f" ({node.disk_free_bytes >> 20} MiB free, {headroom_bytes >> 20} MiB required)"
-    remedy = "; ".join(_REMEDIES[each] for each in shortages if each in _REMEDIES) or "see its log"
+        if node.disk_free_bytes < headroom_bytes:
+            cause += f" ({node.disk_free_bytes >> 20} MiB free, {headroom_bytes >> 20} MiB required)"
+        else:
+            remedies = remedies | {"disk": "delete other files, or enlarge the disk or its quota"}
+    remedy = "; ".join(remedies[each] for each in shortages if each in remedies) or "see its log"
     return f"{node.node} is degraded, because {cause}: {remedy}"
 
 

@@ -105,10 +105,17 @@ class Degradation:
             "reads": any(each.engine.fetcher.is_hung for each in self._replicas.values()),
         }
         shortages = tuple(resource for resource in CAUSES if is_short[resource])
-        causes = CAUSES | {"disk": _TOO_FULL.format("s" * (len(full) > 1), ", ".join(full))} if full else CAUSES
+        causes = CAUSES | {"disk": self._disk_cause(full)} if is_short["disk"] else CAUSES
         cause = " and ".join(causes[resource] for resource in shortages)
         is_critical = self._disk.is_critical or bool(full)
         return replace(report, no_room=cause, shortages=shortages, is_disk_critical=is_critical)
+
+    def _disk_cause(self, full: list[str]) -> str:
+        """Says why the disk is short. `full` are the shards whose replicas lack space."""
+        explained = (self._disk.explain(replica.space.errno) for replica in self._replicas.values())
+        if cause := self._disk.cause or next(filter(None, explained), ""):
+            return cause
+        return _TOO_FULL.format("s" * (len(full) > 1), ", ".join(full)) if full else CAUSES["disk"]
 
     def tick(self, view: ReportView) -> None:
         """Applies the rules to the latest reports. Call it about ten times per second."""

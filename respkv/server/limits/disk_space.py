@@ -19,7 +19,9 @@ followers that would use up the last quarter.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import structlog
@@ -36,6 +38,7 @@ from respkv.storage.engine import Maintenance
 log = structlog.get_logger()
 
 RESERVE_DIVISOR: Final = 4
+_FEW_INODES: Final = 100  # a failed operation frees those that it had taken
 _THRESHOLDS: Final = (
     (
         RESERVE_DIVISOR,
@@ -68,7 +71,10 @@ def _is_writable(handle: ShardHandle) -> bool:
 class DiskSpaceMonitor:
     """Polls one node's free disk space, and makes the shards with a replica on it refuse writes when it is low.
 
+    `journal_errno` returns the number of the error that keeps the journal from being written, if any.
+
     Attributes:
+        cause: what `explain` says about that error.
         is_low: less than `disk-headroom-bytes` were free at the last poll.
         is_critical: less than half of that was free.
         is_exhausted: less than a quarter was free, and not half again since.
@@ -80,9 +86,10 @@ class DiskSpaceMonitor:
         live: Live,
         disk: Disk,
         handles: Sequence[ShardHandle],
-        is_journal_full: Callable[[], bool] = lambda: False,
+        journal_errno: Callable[[], int | None] = lambda: None,
     ) -> None:
-        self._is_journal_full = is_journal_full
+        self.cause = ""
+        self._journal_errno = journal_errno
         self._live = live
         self._disk = disk
         self._handles = handles
@@ -105,7 +112,8 @@ class DiskSpaceMonitor:
             self._usage_known = False
             return
         self._usage_known = True
-        is_journal_full = self._is_journal_full()  # the reported space does not reflect a quota
+        journal_errno = self._journal_errno()  # the reported space reflects neither a quota nor inodes
+        is_journal_full, self.cause = journal_errno is not None, self.explain(journal_errno)
         surplus_from_bytes = config.disk_headroom_bytes + 2 * config.journal_segment_bytes
         is_full = is_journal_full or not all(map(_is_writable, self._handles))
         self._limit_spools(surplus_from_bytes, must_yield=is_full or free < surplus_from_bytes)
@@ -117,6 +125,8 @@ class DiskSpaceMonitor:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
         self.has_surplus = free >= surplus_from_bytes
         restriction = restriction_for(free, config.disk_headroom_bytes)
+        if self.cause:
+            restriction = Restriction(errors.misconf(f"the node cannot write, because {self.cause}"), Growth.FEW_BYTES)
         self.is_critical = restriction is not None and restriction.least < Growth.ADDS
         is_below_reserve = free < config.disk_headroom_bytes // RESERVE_DIVISOR
         self.is_exhausted = is_below_reserve or (self.is_exhausted and self.is_critical)
@@ -128,6 +138,18 @@ class DiskSpaceMonitor:
         if restriction is not None and engines and not any(engine.reclaiming for engine in engines):
             self._reclaimed += 1
             engines[self._reclaimed % len(engines)].reclaim()
+
+    def explain(self, error_number: int | None) -> str:
+        """Returns the cause of a disk error, if the free space does not show it, and otherwise an empty string."""
+        if error_number == errno.EDQUOT:
+            return "its disk quota is used up"
+        config, disk = self._live.config, self._disk
+        with suppress(OSError):
+            # Some file systems derive their free inodes from their free space.
+            has_space = error_number == errno.ENOSPC and disk.free_bytes(config.dir) >= config.disk_headroom_bytes
+            if has_space and disk.free_inodes(config.dir) < _FEW_INODES:
+                return "its disk has no free inodes"
+        return ""
 
     def _limit_spools(self, reserve_bytes: int, *, must_yield: bool) -> None:
         for handle in self._handles:
