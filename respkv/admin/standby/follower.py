@@ -43,6 +43,7 @@ from respkv.admin.standby.nodes import StandbyNodes
 from respkv.admin.standby.position import StandbyError, StandbyPosition
 from respkv.admin.standby.writes import Unedited, Write, all_writes, deletions, flushdb, update_writes
 from respkv.admin.transfer.pipeline import Pipeline
+from respkv.printable import printable
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 
 log = structlog.get_logger()
@@ -142,7 +143,7 @@ class ArchiveFollower:
                 problem = f"{error}; {_GAP_REMEDY}" if is_gap else str(error)
                 self._has_failed = True
                 with suppress(StandbyError):
-                    self._commit([], replace(self._position, state="failed", problem=problem))
+                    self._commit([], replace(self._position, state="failed", problem=printable(problem)))
                 raise StandbyError(problem) from None
             log.info("standby_stopped", time=format_time(self._position.time_us))
 

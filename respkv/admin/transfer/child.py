@@ -9,6 +9,7 @@ Do not rename this module: a released node that still runs after the package was
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import ssl
@@ -95,7 +96,7 @@ def _main(directory: str) -> int:
     tempfile.tempdir = directory
     status = 1
     try:
-        request = msgspec.json.decode(sys.stdin.buffer.readline(), type=ChildRequest)
+        request = msgspec.convert(json.loads(sys.stdin.buffer.readline()), ChildRequest)
         threading.Thread(target=_exit_with_node, args=(directory,), daemon=True).start()
         with open(0, "wb", closefd=False) as output:
             message = export(request, output)

@@ -149,7 +149,8 @@ def location_of(directory: Path) -> str:
     """
     status, lock = directory.stat(), directory / "journal" / "lock"
     changed_ns = lock.stat().st_ctime_ns if lock.exists() else 0
-    return f"{status.st_ino}:{directory.resolve()}\n{status.st_dev}:{status.st_ino}:{changed_ns}"
+    path = str(directory.resolve()).encode(errors="backslashreplace").decode()  # JSON holds only valid UTF-8
+    return f"{status.st_ino}:{path}\n{status.st_dev}:{status.st_ino}:{changed_ns}"
 
 
 def is_original(directory: Path, stored: Manifest) -> bool:

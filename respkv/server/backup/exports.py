@@ -11,6 +11,7 @@ A child process (`respkv.admin.transfer.child`) runs the export as the client's 
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import secrets
 import shutil
@@ -109,7 +110,7 @@ class _Relay:
         child = _Child(worker)
         reader, writer = await asyncio.open_unix_connection(sock=child.channel, limit=_CHUNK_BYTES)
         try:
-            writer.write(msgspec.json.encode(request) + b"\n")
+            writer.write(json.dumps(msgspec.to_builtins(request)).encode() + b"\n")  # paths need not be UTF-8
             while data := await self._read(reader):
                 connection.write(data if self.sent_bytes else b"$EOF:%b\r\n%b" % (self._mark, data))
                 self.sent_bytes += len(data)
