@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from typing import Final
 
-from respkv.config.example import is_example_secret
-from respkv.config.tree import Cluster, Config, options
+from respkv.config.example import PLACEHOLDER, SECRET_LENGTH_MIN, is_example_secret, weakness
+from respkv.config.tree import Config, options
 
-SECRET_LENGTH_MIN: Final = 32  # 128 bits as hexadecimal digits
 _REMEDIES: Final = {
     "requirepass": (
         "unless you are changing the password, apply them with `respkv reset-users DIR` or remove them; "
@@ -18,12 +16,6 @@ _REMEDIES: Final = {
     "user": "apply them with `respkv reset-users DIR`, or update them from ACL LIST",
     "aclfile": "apply them with ACL LOAD, or update them with ACL SAVE",
 }
-_COMMENT: Final = re.compile(r"#|(//|;|--)\s")
-# `${NAME}`, `$(NAME)`, `{{ name }}` or a word `$NAME`, as shells, Compose, Kubernetes and templates write them.
-_PLACEHOLDER: Final = re.compile(
-    r"\$\{[A-Za-z_][\w.]*([:?-][^}]*)?\}|\$\([A-Za-z_][\w ./-]*\)|\{\{-? *[\w.]+[^{}]*\}\}"
-    r"|(?<![^\s>])\$[A-Z_]{3}[A-Z0-9_]*(?!\S)"
-)
 _ROTATION: Final = (
     "on all nodes, one step at a time, make the output of openssl rand -hex 32 the alternate secret (the second line of"
     " cluster.secret-file), swap the two secrets, and remove the old one"
@@ -34,8 +26,8 @@ _MISTAKES: Final = {
     " act as a node: {remedy}",
     "placeholder": "`{option}` on {nodes} looks like a variable that was not expanded, and that text itself is the"
     " secret: {remedy}",
-    "variable": "an unknown environment variable on {nodes} looks like a password, but is not read, so clients"
-    " need none: rename it to RESPKV_REQUIREPASS or RESPKV_REQUIREPASS_FILE, or unset it",
+    "short": f"`{{option}}` on {{nodes}} is shorter than {SECRET_LENGTH_MIN} characters, so anyone who reaches a peer"
+    " port may guess it offline and act as a node: {remedy}",
 }
 
 
@@ -45,12 +37,11 @@ def secret_mistakes(config: Config) -> dict[str, str]:
     for name, option in options().items():
         if option.secret:
             value = getattr(config.cluster if "." in name else config, option.field)
-            if "." in name and _COMMENT.match(value):
-                found[name] = "comment"
-            elif any(map(_PLACEHOLDER.search, (value,) if isinstance(value, str) else value)):
+            if "." in name:
+                if (kind := weakness(value)) and not (name == "cluster.secret" and is_example_secret(value)):
+                    found[name] = kind  # `cluster_warnings` reports the example
+            elif any(map(PLACEHOLDER.search, (value,) if isinstance(value, str) else value)):
                 found[name] = "placeholder"
-    if config.has_misnamed_password and not config.requirepass:
-        found["requirepass"] = "variable"
     return found
 
 
@@ -86,19 +77,4 @@ def cluster_warnings(nodes: int, replicas: int, *, has_example_secret: bool) -> 
 
 def secret_warnings(config: Config) -> dict[str, str]:
     """Returns a warning for each secret that is short or probably a mistake, by option name."""
-    mistakes = {name: mistake_warning(name, kind, [config.node]) for name, kind in secret_mistakes(config).items()}
-    return _short_secret_warnings(config.cluster) | mistakes
-
-
-def _short_secret_warnings(cluster: Cluster) -> dict[str, str]:
-    """Returns a warning for each short cluster secret, by option name.
-
-    A node answers anyone who connects to its peer port with an HMAC of known data, against which guesses can be tested.
-    """
-    secrets = {"cluster.secret": cluster.secret, "cluster.alternate-secret": cluster.alternate_secret}
-    return {
-        option: f"the secret is shorter than {SECRET_LENGTH_MIN} characters, so anyone who reaches the peer port may"
-        " guess it offline and act as a node: rotate it to the output of openssl rand -hex 32"
-        for option, secret in secrets.items()
-        if 0 < len(secret) < SECRET_LENGTH_MIN and not is_example_secret(secret)
-    }
+    return {name: mistake_warning(name, kind, [config.node]) for name, kind in secret_mistakes(config).items()}

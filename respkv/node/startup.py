@@ -23,9 +23,9 @@ from respkv.cluster import map_store
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
 from respkv.cluster.topology import Node, Topology
-from respkv.config import Config
+from respkv.config import Config, ConfigError
 from respkv.config.advice import cluster_warnings
-from respkv.config.example import is_example_secret
+from respkv.config.example import NEW_SECRET_NEEDED, is_example_secret, may_bootstrap
 from respkv.fileio.disk import Disk
 from respkv.fileio.removal import remove_tree
 from respkv.node import standalone
@@ -88,6 +88,8 @@ def resolve_founding(config: Config) -> Config:
         return shard_count.resolve(config)
     # The data of a single node may be restored to a cluster, which then is a new one.
     is_same_cluster = set(stored.members) == {node.id for node in config.cluster.nodes}
+    if len(stored.members) == 1 and not may_bootstrap(config):
+        raise ConfigError("cluster.secret", NEW_SECRET_NEEDED)
     replicas = len(stored.placement[0]) if is_same_cluster else config.cluster.replicas
     return shard_count.resolve(config, len(stored.placement), replicas)
 

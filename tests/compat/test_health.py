@@ -92,7 +92,11 @@ def test_probes_follow_the_majority_on_leaders_followers_and_nodes_without_a_rep
 def test_unsafe_settings_are_reported_at_startup_and_by_status(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with running_cluster(tmp_path, nodes=2, shards=1, replicas=1, CLUSTER_SECRET=EXAMPLE_SECRET) as cluster:
+    with running_cluster(tmp_path, nodes=2, shards=1, replicas=1) as cluster:
+        cluster.stop()
+        for node in cluster.nodes:
+            node.options["CLUSTER_SECRET"] = EXAMPLE_SECRET  # with which it could not have been founded
+        cluster.start()
         wait_until(lambda: cli.main(["status", "--url", f"127.0.0.1:{cluster.port}"]) == 0, "status passes")
         output, log = " ".join(capsys.readouterr().out.split()), cluster.nodes[0].log()
         assert "only one replica, so losing a disk loses keys" in output

@@ -17,7 +17,7 @@ from respkv.cluster.map import ClusterMap
 from respkv.cluster.map_store import MapStore
 from respkv.commands.core.table import command
 from respkv.config import Config, ConfigError
-from respkv.config.example import is_example_secret
+from respkv.config.example import GUESSABLE, is_example_secret, weakness
 from respkv.config.live import Live
 from respkv.control.membership.changes import MembershipChanges
 from respkv.peers.peers import Peers
@@ -46,6 +46,8 @@ def cluster_join(
     config = live.config
     secret = _secret_that_signed(call, live, data, signature)
     request = _parse(data, config, maps.current)
+    if weakness(secret) and request.node.id not in maps.current.node_ids:  # a member may have lost its disk
+        raise errors.generic(f"a cluster secret that {GUESSABLE} adds no node; rotate the secret first")
     if request.lacks_credentials and not access.open and not access.is_default_replicated:
         raise errors.generic(
             "the new node would admit clients without a password; give it the cluster's requirepass, user or aclfile"

@@ -223,16 +223,12 @@ def test_applied_entries_show_a_fork_but_not_a_lag() -> None:
     assert outline(*history[:4], (3, b"other")).contradicts(outline(*history))
 
 
+@pytest.mark.parametrize("option", ["cluster-secret", "cluster-alternate-secret"])
 @pytest.mark.parametrize(
-    ("hosts", "secret", "allowed"),
-    [
-        (("127.0.0.1", "localhost"), EXAMPLE_SECRET, True),
-        (("127.0.0.1", "192.0.2.2"), EXAMPLE_SECRET, False),
-        (("192.0.2.1", "192.0.2.2"), "another", True),
-    ],
+    "secret",
+    [EXAMPLE_SECRET, "f" * 31, "${THE_SECRET_OF_THE_PRODUCTION_CLUSTER}", "# the secret of the production cluster"],
 )
-def test_the_example_secret_founds_clusters_only_on_loopback(
-    hosts: tuple[str, str], secret: str, allowed: bool
-) -> None:
-    flags = {"cluster-nodes": f"n1={hosts[0]}:7001,n2={hosts[1]}:7002"}
-    assert may_bootstrap(load(environ={"RESPKV_CLUSTER_SECRET": secret}, flags=flags)) is allowed
+def test_a_guessable_secret_founds_no_cluster(option: str, secret: str) -> None:
+    flags = {"cluster-nodes": "n1=127.0.0.1:7001,n2=127.0.0.1:7002", "cluster-secret": "5f" * 16}
+    assert may_bootstrap(load(environ={}, flags=flags))
+    assert not may_bootstrap(load(environ={}, flags=flags | {option: secret}))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from respkv.cluster.topology import Topology
-from respkv.config import Config, load
+from respkv.config import Config, ConfigError, load
 from respkv.fileio.disk import Disk
 from respkv.node import startup
 from respkv.node.identity import manifest
@@ -46,6 +46,8 @@ def test_an_existing_cluster_keeps_its_count(replicas: int, lost: str, tmp_path:
 def test_a_cluster_that_is_restored_from_a_single_node_gets_the_default(tmp_path: Path) -> None:
     store(listed(tmp_path, 1))
     assert startup.resolve(listed(tmp_path)).cluster.replicas == 3
+    with pytest.raises(ConfigError, match="cannot found a cluster"):
+        startup.resolve(listed(tmp_path, **{"cluster-secret": "1234"}))
 
 
 @pytest.mark.parametrize(("flags", "learns"), [({}, True), ({"cluster-replicas": "3"}, False)])
