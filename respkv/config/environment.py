@@ -18,8 +18,11 @@ CONFIG_VARIABLE: Final = ENVIRONMENT_PREFIX + "CONFIG"  # names the file; read b
 _ADDRESS: Final = re.compile(r"(tcp|udp|sctp)://\S+")
 _LINK: Final = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)|[^_]+_ENV_\w+")
 # Container images of Redis and Valkey take a password from these.
-_FOREIGN_PASSWORD: Final = re.compile(r"((REDIS|VALKEY)_)?REQUIREPASS(_FILE)?|(REDIS|VALKEY)_PASSWORD(_FILE)?")
+_FOREIGN_PASSWORD: Final = re.compile(
+    r"((REDIS|VALKEY)_)?REQUIREPASS(_FILE)?|(REDIS|VALKEY)_(PASS(WORD)?(_FILE)?|ACLFILE)"
+)
 _FOREIGN_FLAGS: Final = re.compile(r"(REDIS|VALKEY)_(ARGS|EXTRA_FLAGS)")
+_FOREIGN_LOGIN: Final = re.compile(r"requirepass|--(aclfile|user)\b")
 _USERS: Final = re.compile(r"(ACL|USER)S?_?(FILE|PATH)?", re.IGNORECASE)
 
 
@@ -39,19 +42,21 @@ def variables(environ: Mapping[str, str], known: Collection[str]) -> tuple[dict[
     return found, unknown
 
 
-def has_unknown_password(environ: Mapping[str, str], known: Collection[str]) -> bool:
-    """Whether a `RESPKV_` variable that is not in `known` was probably meant to make clients log in."""
-    unknown = (name[len(ENVIRONMENT_PREFIX) :] for name in _with_prefix(environ) if name not in known)
-    return any(password_option(name) or _USERS.fullmatch(name) for name in unknown)
+def unread_passwords(environ: Mapping[str, str], known: Collection[str]) -> tuple[str, ...]:
+    """Returns the variables that were probably meant to make clients log in, but that are not in `known`.
+
+    They are misnamed `RESPKV_` variables, and those of other servers' images, such as `REDIS_PASSWORD`.
+    """
+    unknown = {name: name[len(ENVIRONMENT_PREFIX) :] for name in _with_prefix(environ) if name not in known}
+    misnamed = [name for name, rest in unknown.items() if password_option(rest) or _USERS.fullmatch(rest)]
+    return (*misnamed, *(name for name, value in environ.items() if is_foreign_password(name, value)))
 
 
-def foreign_password_variables(environ: Mapping[str, str]) -> list[str]:
-    """Returns the variables that would set a password for another server, such as `REDIS_PASSWORD`."""
-    return [
-        name
-        for name, value in environ.items()
-        if (value and _FOREIGN_PASSWORD.fullmatch(name)) or ("requirepass" in value and _FOREIGN_FLAGS.fullmatch(name))
-    ]
+def is_foreign_password(name: str, value: str) -> bool:
+    """Whether a variable would make the clients of another server log in."""
+    return bool(
+        _FOREIGN_LOGIN.search(value) if _FOREIGN_FLAGS.fullmatch(name) else value and _FOREIGN_PASSWORD.fullmatch(name)
+    )
 
 
 def _with_prefix(environ: Mapping[str, str]) -> dict[str, str]:

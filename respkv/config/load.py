@@ -18,7 +18,7 @@ from typing import Any, Final
 from respkv.address import IPV6_LOOPBACK, connect_host, is_loopback
 from respkv.config import redis_directives, secret_file
 from respkv.config.cumulative import CUMULATIVE, combine
-from respkv.config.environment import foreign_password_variables, has_unknown_password, variables
+from respkv.config.environment import unread_passwords, variables
 from respkv.config.errors import ConfigError, parsing
 from respkv.config.redis_conf import Directive, Reader, is_redis_conf
 from respkv.config.toml import parse_toml
@@ -65,11 +65,13 @@ def load(
     flags = dict(flags or {})
     includes = flags.pop("include").split("\n") if "include" in flags else []
     environ = os.environ if environ is None else environ
-    values = _from_environment(environ, warnings)
+    values = from_environment(environ, warnings)
     values = combine(values, _from_flags(flags, warnings))
     values = combine(_from_files(file, includes, values, warnings), values)
     values |= _from_file_options(values, warnings)
-    misnamed = _has_misnamed_password(environ, values, warnings)
+    unread = (
+        () if values.get("requirepass") else unread_passwords(environ, [each.variable for each in options().values()])
+    )
     if values.get("port") == 0:
         values |= _tls_only_ports("port", values)
     host = values.get("host", "")
@@ -79,7 +81,7 @@ def load(
         and values.keys().isdisjoint(("bind", "join", NODES))
     ):
         warnings.append(ConfigWarning("host", "clients of 127.0.0.1 are not served; to keep them, add it to bind"))
-    return dataclasses.replace(_resolve(values), file=file, warnings=tuple(warnings), has_misnamed_password=misnamed)
+    return dataclasses.replace(_resolve(values), file=file, warnings=tuple(warnings), unread_passwords=unread)
 
 
 def _from_file_options(values: Mapping[str, Any], warnings: list[ConfigWarning]) -> dict[str, Any]:
@@ -97,18 +99,6 @@ def _from_file_options(values: Mapping[str, Any], warnings: list[ConfigWarning])
             else:
                 found[name] = _value(file_option, options()[name], secret_file.read_password(file), warnings)
     return found
-
-
-def _has_misnamed_password(
-    environ: Mapping[str, str], values: Mapping[str, Any], warnings: list[ConfigWarning]
-) -> bool:
-    """Returns `Config.has_misnamed_password`. The variables of other programs cause only a warning."""
-    if any(map(values.get, ("requirepass", "user", "aclfile"))):
-        return False
-    if not values.get("protected-mode", True):
-        reason = "is not read, and this node has no password: set RESPKV_REQUIREPASS or RESPKV_REQUIREPASS_FILE"
-        warnings += (ConfigWarning(name, reason) for name in foreign_password_variables(environ))
-    return has_unknown_password(environ, [option.variable for option in options().values()])
 
 
 def _from_files(
@@ -275,7 +265,8 @@ def _refuse_misplaced(written: str, key: str, table: str) -> None:
         raise ConfigError(written, f"{cause}; move {key} directly below [cluster]")
 
 
-def _from_environment(environ: Mapping[str, str], warnings: list[ConfigWarning]) -> dict[str, Any]:
+def from_environment(environ: Mapping[str, str], warnings: list[ConfigWarning]) -> dict[str, Any]:
+    """Returns the values that the variables set, by option name. Raises ConfigError."""
     names = {option.variable: name for name, option in options().items()}
     names[ENVIRONMENT_PREFIX + "CLUSTER_NODES"] = NODES
     given, unknown = variables(environ, names)
@@ -427,13 +418,37 @@ def _resolve(values: dict[str, Any]) -> Config:
         nodes = (*nodes, mine)
     if not own["has_bind"] and mine.host == Config.bind:
         own["loopback_addresses"] = (IPV6_LOOPBACK,)  # some clients try only that address of `localhost`
+    has_cluster_port = bool(own.get("cluster_port"))
     for field in ("port", "cluster_port", "peer_port"):
         own[field] = own.get(field) or getattr(mine, field)
+    own |= _implied_tls(own, has_cluster_port=has_cluster_port, has_secret=bool(cluster.get("secret")))
     cluster |= {"shards_open": "shards" not in cluster, "replicas_open": "replicas" not in cluster}
     cluster.setdefault("replicas", min(Cluster.replicas, len(nodes)))
     config = Config(**own, cluster=Cluster(**cluster, nodes=nodes))
     _check(config)
     return config
+
+
+def _implied_tls(own: Mapping[str, Any], *, has_cluster_port: bool, has_secret: bool) -> dict[str, Any]:
+    """Returns the fields of `Config` that the TLS ports in `own` imply, so that no default leaves plaintext.
+
+    Without a cluster secret, a node has no peers.
+    """
+    implied: dict[str, Any] = {}
+    tls_port, tls_cluster_port = own.get("tls_port"), own.get("tls_cluster_port")
+    if tls_port == own["port"] and tls_cluster_port is None:
+        implied["tls_cluster_port"] = own["cluster_port"]
+    elif tls_port == own["port"] and tls_cluster_port not in (0, own["cluster_port"]) and not has_cluster_port:
+        raise ConfigError(
+            "tls-cluster-port",
+            f"port accepts only TLS, but port {own['cluster_port']} would serve the same data in plaintext. Remove this"
+            f" option to use TLS there, or add the line cluster-port = {own['cluster_port']} to keep both",
+        )
+    elif tls_cluster_port == own["cluster_port"] and tls_port is None:
+        implied["tls_port"] = own["port"]
+    if (tls_port or tls_cluster_port) and has_secret and "tls_cluster" not in own:
+        implied |= {"tls_cluster": "yes", "is_tls_cluster_implied": True}
+    return implied
 
 
 def _secrets_from_file(cluster: dict[str, Any]) -> dict[str, str]:

@@ -313,14 +313,18 @@ class Config:
         0,
         "tls-port",
         PORT_OR_ZERO,
-        "TLS port of the standalone view; if it equals port, that port is TLS-only.",
+        "TLS port of the standalone view; if it equals port, both views are TLS-only.",
         own=True,
     )
     tls_cluster_port: int = option(
         0, "tls-cluster-port", PORT_OR_ZERO, "TLS port of the cluster view; may equal cluster-port.", own=True
     )
     tls_cluster: str = option(
-        "no", "tls-cluster", yes_no_optional, "Use TLS between nodes; optional also allows plaintext.", live=True
+        "no",
+        "tls-cluster",
+        yes_no_optional,
+        "Use TLS between nodes, as a TLS port implies; optional also allows plaintext.",
+        live=True,
     )
     tls_cert_file: Path | None = option(None, "tls-cert-file", path, "This node's certificate chain (PEM).", live=True)
     tls_key_file: Path | None = option(None, "tls-key-file", path, "This node's private key (PEM).", live=True)
@@ -473,9 +477,7 @@ class Config:
         choice("no", "yes", "local"),
         "Who may use DEBUG; local allows only local clients.",
     )
-    enable_scripts: bool = option(
-        True, "enable-scripts", yes_no, "Enable EVAL, SCRIPT, FUNCTION and related commands.", own=True
-    )
+    enable_scripts: bool = option(True, "enable-scripts", yes_no, "Enable EVAL, SCRIPT, FUNCTION and related commands.")
     busy_reply_threshold_ms: int = option(
         5000,
         "busy-reply-threshold",
@@ -517,8 +519,10 @@ class Config:
     cluster: Cluster = Cluster(replicas=1)
     file: Path | None = dataclasses.field(default=None, compare=False)  # the file that was loaded
     warnings: tuple[ConfigWarning, ...] = dataclasses.field(default=(), compare=False)  # logged once logging is set up
-    # No option sets a password, but an unknown variable was probably meant to.
-    has_misnamed_password: bool = False
+    # The variables that were probably meant to set `requirepass`, which is empty.
+    unread_passwords: tuple[str, ...] = ()
+    # `tls-cluster` is `yes` only because the node has a TLS port.
+    is_tls_cluster_implied: bool = False
 
     @property
     def bind_addresses(self) -> tuple[str, ...]:

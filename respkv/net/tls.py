@@ -80,6 +80,11 @@ def peer_contexts(config: Config) -> PeerTls:
     """Returns the TLS settings for peer links. Raises ConfigError."""
     if config.tls_cluster == "no":
         return PeerTls()
+    if config.is_tls_cluster_implied and not (config.tls_ca_cert_file or config.tls_ca_cert_dir):
+        raise ConfigError(
+            "tls-ca-cert-file",
+            'is required, because a TLS port implies TLS between nodes. For plaintext, add the line tls-cluster = "no"',
+        )
     return PeerTls(config.tls_cluster, for_peers(config, dials=True), for_peers(config, dials=False))
 
 

@@ -23,7 +23,7 @@ from respkv.system.clock import SYSTEM_CLOCK
 def check(config: Config) -> None:
     """Validates the configuration and creates the data directory. Raises ConfigError."""
     renamed(config.rename_command)
-    _check_users(config)
+    check_users(config)
     tls.load(config)
     if config.unixsocket is not None and not config.unixsocket.parent.is_dir():
         raise ConfigError("unixsocket", f"{config.unixsocket}: no such directory")
@@ -44,11 +44,18 @@ def _owner_warnings(config: Config) -> dict[str, str]:
     return {"dir": f"{problem}: run it as that user, or change their owner afterwards"}
 
 
-def _check_users(config: Config) -> None:
+def check_users(config: Config) -> None:
+    """Raises ConfigError if the configured users are invalid, or need no password although a variable holds one."""
     try:
-        Access.without_clients(config, SYSTEM_CLOCK)
+        access = Access.without_clients(config, SYSTEM_CLOCK)
     except UsersError as error:
         raise ConfigError("user" if config.aclfile is None else "aclfile", error.reason) from None
+    if config.unread_passwords and access.without_password:
+        raise ConfigError(
+            config.unread_passwords[0],
+            "respkv does not read this variable, and would admit clients without a password. Set RESPKV_REQUIREPASS or"
+            " RESPKV_REQUIREPASS_FILE, or unset it",
+        )
 
 
 def _check_directory(config: Config) -> None:

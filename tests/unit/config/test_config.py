@@ -186,7 +186,7 @@ def test_the_example_has_every_option_with_its_default(tmp_path: Path) -> None:
     lines = (CONF / "respkv.toml").read_text().splitlines()
     assert all(not line or line.startswith("#") for line in lines)
     uncommented = [line[2:] if re.match(r"# (\[cluster\]|[a-z-]+ = )", line) else line for line in lines]
-    config = load(written(tmp_path, "\n".join(uncommented)), {})
+    config = load(written(tmp_path, "\n".join(uncommented)), {"RESPKV_CLUSTER_REPLICAS": "1"})  # one per node at most
     assert dataclasses.replace(config, dir=config.dir.relative_to(tmp_path)) == load(environ={})
     present = [line.partition(" = ")[0] for line in uncommented if " = " in line and not line.startswith("#")]
     assert present == [name.removeprefix("cluster.") for name in options()]

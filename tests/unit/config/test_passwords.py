@@ -156,29 +156,33 @@ def test_an_unknown_password_flag_says_where_the_password_goes(
     assert "hush" not in message
 
 
-@pytest.mark.parametrize("name", ["RESPKV_PASSWORD", "RESPKV_PASSWORD_FILE", "respkv_requirepass", "RESPKV_ACL_FILE"])
-def test_a_misnamed_password_variable_is_reported_and_locks_no_client_out(tmp_path: Path, name: str) -> None:
-    flags = {"protected-mode": "no", "dir": str(tmp_path)}
-    config = load(environ={name: "hush"}, flags=flags)
-    assert not config.protected_mode
-    assert name in str(config.warnings[0])
-    assert "rename it to RESPKV_REQUIREPASS" in preflight.warnings(config)["requirepass"]
-    with_a_password = load(environ={name: "hush", "RESPKV_REQUIREPASS": "hush"}, flags=flags)
-    assert not secret_mistakes(with_a_password)
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *(
+            (name, "hush")
+            for name in ("RESPKV_PASSWORD", "RESPKV_PASSWORD_FILE", "respkv_requirepass", "RESPKV_ACL_FILE")
+        ),
+        *((name, "hush") for name in ("REDIS_PASSWORD", "REDIS_PASS", "VALKEY_PASSWORD_FILE", "REDIS_ACLFILE")),
+        ("REDIS_ARGS", "--requirepass hush"),
+        ("VALKEY_EXTRA_FLAGS", "--aclfile /hush"),
+    ],
+)
+def test_a_node_that_would_be_open_refuses_a_password_that_it_does_not_read(name: str, value: str) -> None:
+    for other in ({}, {"RESPKV_REQUIREPASS": ""}, {"RESPKV_USER": "app on >pw"}):
+        with pytest.raises(ConfigError, match=f"{name}: .* Set RESPKV_REQUIREPASS") as refused:
+            preflight.check_users(load(environ={name: value} | other))
+        assert "hush" not in str(refused.value)
+    for other in ({"RESPKV_REQUIREPASS": "pw"}, {"RESPKV_USER": "default off"}):
+        preflight.check_users(load(environ={name: value} | other))
 
 
-def test_other_unknown_variables_are_not_taken_for_passwords() -> None:
+def test_other_variables_are_not_taken_for_passwords() -> None:
     names = ("ENV_FILE", "SECRET", "SENTINEL_PASS", "MASTERAUTH", "ALLOW_EMPTY_PASSWORD", "AUTH_SERVICE_HOST", "BYPASS")
-    environ = {f"RESPKV_{name}": "x" for name in names} | {"RESPKV_PASSWORD": ""}
-    assert not secret_mistakes(load(environ=environ, flags={"protected-mode": "no"}))
-
-
-@pytest.mark.parametrize("environ", [{"REDIS_PASSWORD": "hush"}, {"REDIS_ARGS": "--requirepass hush"}])
-def test_an_open_node_names_the_password_variables_of_other_images(environ: dict[str, str]) -> None:
-    (warning,) = load(environ=environ, flags={"protected-mode": "no"}).warnings
-    assert warning.option in environ
-    assert "RESPKV_REQUIREPASS" in warning.reason
-    assert not load(environ=environ).warnings
+    environ = {f"RESPKV_{name}": "x" for name in names} | {"RESPKV_PASSWORD": "", "REDIS_PASSWORD": ""}
+    environ |= dict.fromkeys(("RESPKVCLI_AUTH", "REDISCLI_AUTH", "REDIS_ARGS", "RESPKV_ENV_REDIS_PASSWORD"), "x")
+    environ |= dict.fromkeys(("RESPKV_AUTH_PORT", "RESPKV_AUTH_PORT_80_TCP"), "tcp://10.0.0.1:80")
+    assert not load(environ=environ).unread_passwords
 
 
 @pytest.mark.parametrize(
