@@ -1,19 +1,24 @@
 """`respkv cluster`: generates the configuration files of a local cluster and runs it.
 
-Each node's file, DIR/node-i/respkv.toml, is written once and never modified. It contains the cluster secret, so only
-its owner may read it. To add a node to the cluster, the operator creates another such file with the `join` option; that
-node is then run with the others. `respkv.cli.machine` handles `--processes`, and the directories that it has created.
+Each node's file, DIR/node-i/respkv.toml, is written once; only `respkv.cli.saved_access` modifies it. It contains the
+cluster secret, so only its owner may read it. To add a node to the cluster, the operator creates another such file with
+the `join` option; that node is then run with the others.
+
+`respkv.cli.machine` handles `--processes`, and the directories that it has created.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import os
 import secrets
 from collections.abc import Container, Mapping
 from pathlib import Path
 from typing import Final
 
-from respkv.cli import machine
+import tomlkit
+
+from respkv.cli import machine, saved_access
 from respkv.cli.cluster_files import (
     HOST_DEFAULT,
     PORT_DEFAULT,
@@ -37,13 +42,15 @@ from respkv.cli.supervisor import (
     say,
 )
 from respkv.cluster.map import ClusterMap
-from respkv.config import Cluster, ClusterNode, Config, ConfigError, load
+from respkv.config import Cluster, ClusterNode, Config, ConfigError, load, options
 from respkv.config.machine import FILE as MACHINE_FILE
+from respkv.config.toml import decoded
 from respkv.node.engines import require_installed
 from respkv.printable import printable
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 NODES_DEFAULT: Final = 3
+_TLS_PORTS: Final = (options()["tls-port"], options()["tls-cluster-port"])
 
 
 def run(directory: Path, flags: ClusterFlags, tunables: Tunables = DEFAULT_TUNABLES, *, init_only: bool = False) -> int:
@@ -85,6 +92,7 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables = DEFAULT_TUNAB
             "metrics-port": _stored_metrics_port(existing) if existing else metrics_port,
         }
         _write_missing(directory, founding, ports, engine, existing, removed)
+    _save_access(directory, environ)
     configs = _with_metrics_ports(_load(directory, environ), metrics_port)
     suggest_node(next(iter(configs.values())))
     for warning in dict.fromkeys(warning for config in configs.values() for warning in config.warnings):
@@ -105,6 +113,17 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables = DEFAULT_TUNAB
 
 def _load(directory: Path, environ: Mapping[str, str]) -> dict[str, Config]:
     return {path.parent.name: load(path, environ) for path in node_files(directory)}
+
+
+def _save_access(directory: Path, environ: Mapping[str, str]) -> None:
+    """Saves the variables that restrict access in each node's file. Raises ConfigError if one would have no effect."""
+    for config in _load(directory, environ).values():
+        saved_access.refuse_unread_passwords(config)
+        for option in _TLS_PORTS:
+            if os.environ.get(option.variable, "0") not in ("", "0") and not getattr(config, option.field):
+                raise ConfigError(option.variable, f"cannot apply to several nodes; set {option.name} in {config.file}")
+    if saved := {name: None for file in node_files(directory) for name in saved_access.save(file, environ)}:
+        print_error(f"saved {', '.join(saved)} in each node's respkv.toml")
 
 
 def _as_changed(founding: Cluster, cluster_map: ClusterMap) -> Cluster:
@@ -138,9 +157,26 @@ def _write_missing(
         path = directory / f"node-{index + 1}" / "respkv.toml"
         if path.parent.name not in existing and node.id not in removed:
             ports = {option: first + index for option, first in first_ports.items() if first}
-            write(path, _render(node, founding, ports, engine))
+            settings = _settings_like(next(iter(existing.values())), node) if existing else []
+            write(path, _render(node, founding, ports, engine, settings))
             if existing:
                 print(printable(f"{path} was missing: recreated from the other nodes' files"))
+
+
+def _settings_like(other: Config, node: ClusterNode) -> list[str]:
+    """Returns the lines with which `node` has the same options as the node `other`, such as its password and TLS."""
+    assert other.file is not None
+    document = tomlkit.parse(decoded(other.file.read_bytes()))
+    lines = []
+    for name, option in options().items():
+        if name in document and not option.own and name != "engine":
+            item = document.item(name)
+            lines.append(f"{name} = {item.as_string()}{item.trivia.comment_ws}{item.trivia.comment}")
+    for option in _TLS_PORTS:
+        if option.name in document:
+            port = getattr(other, option.field)
+            lines.append(f"{option.name} = {port and port + node.port - other.port}")
+    return lines
 
 
 def _first_sentinel_port(config: Config) -> int:
@@ -238,7 +274,7 @@ def _hosts(hosts: str, count: int) -> list[str]:
     return [checked_host("--hosts", host) for host in found]
 
 
-def _render(node: ClusterNode, cluster: Cluster, ports: Mapping[str, int], engine: str) -> str:
+def _render(node: ClusterNode, cluster: Cluster, ports: Mapping[str, int], engine: str, settings: list[str]) -> str:
     lines = [
         f"# Node {node.id}, written by `respkv cluster`. `respkv example config` explains every key.",
         "# Add options above [cluster].",
@@ -246,10 +282,16 @@ def _render(node: ClusterNode, cluster: Cluster, ports: Mapping[str, int], engin
         'dir = "."  # the directory of this file',
         *(f"{option} = {port}" for option, port in ports.items()),
         *([f'engine = "{engine}"'] if engine != Config.engine else []),
+        *settings,
         "",
         "[cluster]  # the same on every node",
         f'id = "{cluster.id}"',
-        f'secret = "{cluster.secret}"',
+        f"secret = {tomlkit.string(cluster.secret).as_string()}",
+        *(
+            [f"alternate-secret = {tomlkit.string(cluster.alternate_secret).as_string()}"]
+            if cluster.alternate_secret
+            else []
+        ),
         f"shards = {cluster.shards}",
         f"replicas = {cluster.replicas}",
     ]

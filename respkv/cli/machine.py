@@ -22,13 +22,14 @@ import tomlkit
 
 from respkv.address import HostPort
 from respkv.admin.client import Address
-from respkv.cli import cluster_files
+from respkv.cli import cluster_files, saved_access
 from respkv.cli.cluster_files import HOST_DEFAULT, PORT_DEFAULT, REPLICAS_DEFAULT, ClusterFlags, within
 from respkv.cli.machine_supervisor import MachineSupervisor
 from respkv.cli.output import print_error, suggest_node
 from respkv.cli.process import running_pid
 from respkv.cli.supervisor import is_port_in_use
 from respkv.config import Config, ConfigError, load, options
+from respkv.config.example import NEW_SECRET_NEEDED, has_guessable_secret
 from respkv.config.machine import FILE, PROCESSES_MAX, Machine, check_ports, process_environment
 from respkv.config.tree import SHARDS_MAX
 from respkv.fileio.disk import make_directory
@@ -71,6 +72,10 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables, *, init_only: 
         if is_new:
             _create(file, flags, requested, check_port=not init_only)
         machine = Machine(file, os.environ)
+        saved_access.refuse_unread_passwords(machine.config)
+        if saved := saved_access.save(file, os.environ):
+            print_error(f"saved {', '.join(saved)} in {file}")
+            machine = Machine(file, os.environ)
         if flags.metrics_port and not machine.config.metrics_port:
             port = within("--metrics-port", flags.metrics_port, 0, 0, 65535)
             machine = Machine(file, {**os.environ, options()["metrics-port"].variable: str(port)})
@@ -306,6 +311,8 @@ def _secret_settings(*, is_alone: bool) -> dict[str, str]:
     """Returns the cluster secret from the environment, or a random one for a single machine. Raises ConfigError."""
     secret, secret_file = (options()[name].variable for name in ("cluster.secret", "cluster.secret-file"))
     given = load(environ={name: os.environ.get(name, "") for name in (secret, secret_file)}).cluster
+    if has_guessable_secret(given):
+        raise ConfigError(secret if given.secret_file is None else secret_file, NEW_SECRET_NEEDED)
     if given.secret_file is not None:
         return {"secret-file": str(given.secret_file.absolute())}
     if not given.secret and not is_alone:

@@ -45,7 +45,7 @@ def rewritten(config: Config, changed: set[str]) -> tuple[Path, bytes]:
     except (ValueError, tomlkit.exceptions.TOMLKitError) as error:
         raise ConfigError(str(config.file), f"not valid TOML: {error}") from None
     for name, value in values.items():
-        document[name] = _toml(name, value)
+        document[name] = toml_value(name, value)
     return config.file, tomlkit.dumps(document).encode()
 
 
@@ -78,7 +78,8 @@ def _directive(name: str, value: Any) -> bytes:
     return b" ".join([name.encode(), *map(quoted, args)]) + b"\n"
 
 
-def _toml(name: str, value: Any) -> Any:
+def toml_value(name: str, value: Any) -> Any:
+    """Returns the value of option `name` as a TOML file holds it. Raises ConfigError."""
     if isinstance(value, bool | int | float):
         return value
     text = as_text(value)
