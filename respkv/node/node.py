@@ -33,7 +33,11 @@ from respkv.fileio.disk import is_out_of_space
 from respkv.histogram import Histogram
 from respkv.log import set_level
 from respkv.net import tls
+<<<<<<< Updated upstream
 from respkv.node import deletion, engines, journal_sync, redis_files, standalone, startup
+=======
+from respkv.node import engines, journal_sync, peer_tls, redis_files, standalone, startup
+>>>>>>> Stashed changes
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, DataDirectory, Environment, NodeCore
 from respkv.node.credential_reload import CertificateReloader, SecretReloader
 from respkv.node.directory_watch import DirectoryWatch
@@ -274,11 +278,10 @@ class Node:
     async def _join_or_refuse(self) -> None:
         """Waits until this node has joined an existing cluster, if it is empty and must not create one.
 
-        A node that uses the publicly known cluster secret of the example configuration may create a cluster only on
-        loopback addresses. Raises StartError on timeout.
+        That is the case if its cluster secret is guessable. Raises StartError on timeout.
         """
         deadline = self._clock.now() + JOIN_S
-        while self.core.vetting.state is State.JOINING:
+        while self.core.vetting.state is State.JOINING and not self.restarts:
             if self._clock.now() > deadline:
                 await self.core.peers.stop()
                 self._remove_pid()
@@ -546,6 +549,7 @@ async def _run_once(config: Config, on_listening: Callable[[], None], on_progres
     elif startup.must_wait_for_members(config):
         joined = await standalone.wait_for_members(config, agreement(config), clock, tunables)
     node = Node(config, joined, clock=clock, tunables=tunables, on_progress=on_progress)
+    await peer_tls.refuse_if_cut_off(config, joined or startup.changed_map(config.dir), tunables)
     # Never restored, so that they also cover a restart. Once the node has started, SIGHUP reloads its certificates.
     signals.handle((signal.SIGHUP, *signals.WITHOUT_EFFECT), None)
     signals.handle(signals.SHUTDOWN, node.on_signal)
