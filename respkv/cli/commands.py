@@ -89,8 +89,8 @@ that span shards are atomic, but slower; keys with the same hash tag, such as
 Each node logs to DIR/node-i/respkv.log. Ctrl-C stops the nodes that this
 command started. A node that is already running is left alone; a node that
 exits is reported and not restarted. A node that was removed from the cluster
-is not started. Variables such as RESPKV_REQUIREPASS apply to all nodes, but are
-not saved: set them again for a node that you start by hand.
+is not started. Variables such as RESPKV_REQUIREPASS apply to all nodes, and
+those that restrict access are saved in the nodes' files.
 
 With --processes, it runs one node per core behind one client port, restarts
 nodes that exit, and divides the memory limits. Its settings are in

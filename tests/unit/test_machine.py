@@ -86,7 +86,7 @@ def test_all_processes_get_the_password_and_certificate_but_their_own_ports(tmp_
 def test_founding_machines_derive_one_topology_with_replicas_on_different_machines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("RESPKV_CLUSTER_SECRET", "s")
+    monkeypatch.setenv("RESPKV_CLUSTER_SECRET", "5f" * 32)
     first = init(tmp_path / "a", "--processes", "2", "--hosts", HOSTS, "--host", "10.0.0.1")
     third = init(tmp_path / "c", "--processes", "2", "--hosts", "10.0.0.3,10.0.0.1,10.0.0.2", "--host", "10.0.0.3")
     assert [(each.node, each.bind, each.zone) for each in third] == [
@@ -98,7 +98,7 @@ def test_founding_machines_derive_one_topology_with_replicas_on_different_machin
 
 
 def test_a_joining_machine_keeps_its_settings_for_later_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RESPKV_CLUSTER_SECRET", "s")
+    monkeypatch.setenv("RESPKV_CLUSTER_SECRET", "5f" * 32)
     configs = init(tmp_path, "--processes", "2", "--join", "10.0.0.1:6379", "--host", "10.0.0.4")
     assert [(each.node, each.join) for each in configs] == [
         ("10.0.0.4-7001", "10.0.0.1:6379,10.0.0.4:7002"),
