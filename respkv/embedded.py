@@ -29,7 +29,11 @@ from urllib.parse import quote
 
 from respkv.admin.client import Address
 from respkv.config import ConfigError, load, options
+<<<<<<< Updated upstream
 from respkv.fileio.disk import make_directory
+=======
+from respkv.config.environment import is_foreign_password
+>>>>>>> Stashed changes
 from respkv.system import launch
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.tunables import Tunables
@@ -226,7 +230,12 @@ def _text(value: object) -> str:
 def _flags_and_environment(given: dict[str, str]) -> tuple[list[str], dict[str, str]]:
     """Converts options, keyed by flag name, to the node's flags and environment. Secrets go into the environment."""
     variables = {option.flag[2:]: option.variable for option in options().values() if option.secret}
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("RESPKV_")}
+    # A variable such as REDIS_PASSWORD is meant for the program's own clients.
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.upper().startswith("RESPKV_") and not is_foreign_password(name, value)
+    }
     flags = [f"--{name}={value}" for name, value in given.items() if name not in variables]
     return flags, inherited | {variables[name]: value for name, value in given.items() if name in variables}
 

@@ -100,6 +100,13 @@ def test_secrets_appear_in_neither_the_process_list_nor_the_repr(monkeypatch: py
 
 
 @pytest.mark.slow
+def test_the_password_of_the_programs_own_clients_does_not_concern_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REDIS_PASSWORD", "for another server")
+    with respkv.Server() as server, server.client() as client:
+        assert client.ping()
+
+
+@pytest.mark.slow
 def test_the_server_restarts_after_acl_changed_the_password(tmp_path: Path) -> None:
     with respkv.Server(tmp_path, requirepass="old") as server, server.client() as client:
         client.execute_command("ACL SETUSER default resetpass >new")
