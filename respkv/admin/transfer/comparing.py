@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain
-from typing import Any, Final
+from typing import Final
 
 import hiredis
 
@@ -20,22 +20,19 @@ from respkv.admin.client import ClientError, error_code, parse_info
 from respkv.admin.transfer import OnIncomplete, OnProgress, definitions
 from respkv.admin.transfer.data_types import TRANSFER_TYPES
 from respkv.admin.transfer.definitions import ONLY_AT_SOURCE, ONLY_AT_TARGET, Difference
+from respkv.admin.transfer.equality import TTL_SLACK_MS, is_same_dump, not_comparable
 from respkv.admin.transfer.large import call_both
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.admin.transfer.target.unsupported import unsupported_name
-from respkv.keyspace import rdb
 from respkv.keyspace.collections.data_types import TYPE_CODES, type_name
 from respkv.keyspace.values import BLOOM
 from respkv.printable import printable
-from respkv.system.clock import SYSTEM_CLOCK
 
 _SCAN_COUNT: Final = 1000
 _BATCH_BYTES: Final = 16 << 20
 _LARGE_BYTES: Final = 1 << 20
 _ABSENT: Final = (None, b"none")  # the replies of DUMP and TYPE for a missing key
 _FILTER_TYPE: Final = type_name(BLOOM).encode()
-_VALUE_BYTES_MAX: Final = 1 << 62
-TTL_SLACK_MS: Final = 5000
 
 
 def databases(source: Pipeline, only: int | None = None) -> dict[int, int]:
@@ -196,29 +193,8 @@ def _is_same_large(source: Pipeline, target: Pipeline, name: bytes, their_kind: 
     if their_kind != kind:
         return False
     if (code := TYPE_CODES.get(printable(kind))) is None:
-        raise _unsupported(name)
+        raise not_comparable(name)
     if is_same := TRANSFER_TYPES[code].is_same_large:
         return is_same(source, target, name)
     (theirs,), (ours,) = call_both(source, target, [("DUMP", name)])
     return bool(checked(theirs) and checked(ours)) and is_same_dump(name, theirs, ours)
-
-
-def is_same_dump(name: bytes, theirs: bytes, ours: bytes) -> bool:
-    now_ms = SYSTEM_CLOCK.unix_ms()
-    try:
-        return theirs == ours or bool(_content(theirs, now_ms) == _content(ours, now_ms))
-    except (rdb.BadFormat, rdb.BadChecksum):
-        raise _unsupported(name) from None
-
-
-def _unsupported(name: bytes) -> ClientError:
-    return ClientError(f"cannot compare key {name!r}: its value is of an unsupported type")
-
-
-def _content(payload: bytes, now_ms: int) -> Any:
-    """Decodes a DUMP payload to its type code, its canonical form and its field expiries."""
-    kind, content, expiries = rdb.load(rdb.with_known_version(payload), _VALUE_BYTES_MAX)
-    if expiries:  # DUMP may include fields that have expired but were not yet deleted
-        content = {field: value for field, value in content.items() if expiries.get(field, now_ms) >= now_ms}
-        expiries = {field: at_ms for field, at_ms in expiries.items() if field in content}
-    return kind, TRANSFER_TYPES[kind].canonical(content), expiries

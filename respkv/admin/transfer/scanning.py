@@ -17,8 +17,9 @@ import hiredis
 
 from respkv.admin.client import Address, ClientError, error_code, is_transient, parse_info
 from respkv.admin.transfer import OnIncomplete, OnProgress
-from respkv.admin.transfer.comparing import TTL_SLACK_MS, batches, databases, keys_of
+from respkv.admin.transfer.comparing import batches, databases, keys_of
 from respkv.admin.transfer.definitions import is_server_failure, read_libraries
+from respkv.admin.transfer.equality import TTL_SLACK_MS
 from respkv.admin.transfer.files import REDIS_VERSION_FIELD, FileError, Output, Writer
 from respkv.admin.transfer.pipeline import ReadingPipeline, checked
 from respkv.admin.transfer.target.indexes import declarations_to_copy

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from respkv.admin.transfer.comparing import TTL_SLACK_MS, is_same_dump
 from respkv.admin.transfer.definitions import libraries_in, read_indexes, read_libraries
+from respkv.admin.transfer.equality import TTL_SLACK_MS, is_same_dump
 from respkv.admin.transfer.files import Declaration, Item, Key, Position
 from respkv.admin.transfer.pipeline import checked
 from respkv.admin.transfer.target.connection import Target, TargetError
