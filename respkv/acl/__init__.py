@@ -5,6 +5,6 @@ only if a single selector permits the command and all its keys, channels and dat
 commands, with one bit for each. A `spec` is a command's entry in the command table.
 
 The module `catalog` assigns the bits, `selector` parses and checks the rules, `user` combines selectors with passwords,
-`users` reads and writes ACL files, and `denials` is the ACL log. The server decides when permissions are checked and
-how changes are replicated.
+`users` and `record` read and write ACL files and the user record, and `denials` is the ACL log. The server decides when
+permissions are checked and how changes are replicated.
 """

@@ -13,8 +13,9 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from typing import Final
 
-from respkv.acl.selector import DATABASE, Denial, RuleError, Selector
+from respkv.acl.selector import DATABASE, SYNTAX, Denial, RuleError, Selector
 from respkv.commands.core.table import Spec
+from respkv.config.textfile import as_unicode
 
 DEFAULT: Final = b"default"
 
@@ -84,6 +85,12 @@ class User:
         """Returns a copy with only this password, as CONFIG SET requirepass does. An empty one means `nopass`."""
         secret = b">" + password.encode("utf-8", "surrogateescape") if password else b"nopass"
         return self.changed([b"resetpass", secret])
+
+    def with_permissions_of(self, other: User) -> User:
+        user = self.copy()
+        user.selectors = other.selectors
+        user.refresh()
+        return user
 
     def copy(self) -> User:
         other = User(self.name)
@@ -200,7 +207,12 @@ class User:
 
     def describe_permissions(self) -> bytes:
         own, *others = self.selectors
-        return b" ".join([own.describe(), *(b"(%b)" % selector.describe() for selector in others)])
+        return b" ".join([own.describe(), *(selector.describe_in_parentheses() for selector in others)])
+
+    @property
+    def effect(self) -> object:
+        """A value that is equal for users with the same credentials and permissions."""
+        return self.enabled, self.open, set(self.passwords), [selector.effect for selector in self.selectors]
 
 
 _FLAGS: Final[dict[bytes, tuple[str, bool]]] = {
@@ -228,6 +240,31 @@ def _hash(rule: bytes) -> bytes:
     if len(rule) != 1 + _HASH_CHARACTERS or not _HEX.issuperset(rule[1:]):
         raise RuleError(BAD_HASH)
     return rule[1:]
+
+
+def is_about_credentials(rule: bytes) -> bool:
+    """Whether `rule` sets something that `User.describe_credentials` shows, and no permission."""
+    return rule.lower() in _FLAGS or rule.startswith((b">", b"<", b"#", b"!"))
+
+
+def hides_rules(word: bytes) -> bool:
+    """Whether `word` is several ACL rules joined by tabs or non-ASCII whitespace, such as a no-break space.
+
+    Only a plain space separates rules. Names and patterns may contain other whitespace, so this is true only if the
+    first part is `user` or all later parts parse as rules.
+    """
+    if word.isascii() and b"\t" not in word:
+        return False
+    parts = as_unicode(word).split()
+    return len(parts) > 1 and (parts[0] == "user" or all(_is_rule(part.encode()) for part in parts[1:]))
+
+
+def _is_rule(word: bytes) -> bool:
+    try:
+        User(b"").apply(word, every_channel=False)
+    except RuleError as error:
+        return error.reason != SYNTAX
+    return True
 
 
 def merged(rules: Iterable[bytes]) -> list[bytes]:

@@ -24,7 +24,12 @@ _RESET: Final = ("resetpass", "resetkeys", "resetchannels", "clearselectors", "-
 def fetch_users(address: Address) -> bytes:
     """Returns the server's users in the format of an ACL file. Raises ClientError."""
     with ReadingPipeline(address) as server:
-        return b"".join(line + b"\n" for line in server.call("ACL", "LIST"))
+        lines = server.call("ACL", "LIST")
+    for line in lines:
+        if b"\n" in line:  # the rest would be restored as another user
+            name = line.split(b" ")[1].decode(errors="replace")
+            raise ClientError(f"a rule of user {name!r} contains a newline; remove that rule, or omit --users")
+    return b"".join(line + b"\n" for line in lines)
 
 
 def stored_users(file: IO[bytes]) -> bytes | None:
