@@ -240,7 +240,7 @@ instead of DIR, unless it is DIR/respkv.toml or set by RESPKV_* variables.
 """
 
 RESET_USERS = """Resets users to their definition in a node's configuration, without a login.
-Use it to regain access, or to apply changed credentials.
+Use it to regain access, or if a node cannot read the stored users.
 
 Run it once, on the directory of any running node, as that node's user or root:
 

@@ -18,7 +18,16 @@ from typing import Final, NamedTuple
 from respkv.system import platform
 
 # What a node stores in its directory. Other files, such as a key that only root may read, keep their owner.
-_NODE_FILES: Final = ("journal*", "shard*", "users", "forked", "refounded", "respkv.pid", ".removed-*")
+_NODE_FILES: Final = (
+    "journal*",
+    "shard*",
+    "users",
+    "configured-users",
+    "forked",
+    "refounded",
+    "respkv.pid",
+    ".removed-*",
+)
 
 
 class _Owner(NamedTuple):

@@ -67,3 +67,12 @@ class SystemRecordClient:
         record = SystemRecord(self.next_version(base), content)
         known, self._obsolete = base if self._obsolete is None else self._obsolete, None
         self._handle.submit(system_op(self._name, known, record), on_reply)
+
+    def replace_lost(self, base: int, content: bytes, done: Callable[[int | SystemRecord | RespError], object]) -> None:
+        """Works like `write`, but succeeds only if shard 0's copy is corrupt, so that it has no version to compare."""
+
+        def on_reply(reply: Reply) -> None:
+            assert isinstance(reply, int | list | RespError)
+            done(SystemRecord(*reply) if isinstance(reply, list) else reply)
+
+        self._handle.submit(system_op(self._name, base + 1, SystemRecord(base + 1, content)), on_reply)

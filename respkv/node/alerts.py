@@ -8,11 +8,8 @@ from typing import Final
 import structlog
 
 from respkv.cluster.topology import Topology
-from respkv.config import Config
-from respkv.config.advice import overridden_warning
 from respkv.peers.link_failures import LinkFailure
 from respkv.raft.group import Group
-from respkv.server.auth.access import Access
 from respkv.tunables import Tunables
 
 log = structlog.get_logger()
@@ -108,32 +105,3 @@ class PreparedLog:
             if waited_s >= due_s:
                 self._logged_at_s[shard] = waited_s
                 log.error("shard_awaiting_outcome", shard=shard, waited_s=int(waited_s), remedy=_AWAIT_OUTCOME)
-
-
-class CredentialsLog:
-    """Logs each option whose credentials are not those in force: at startup, and when the users that differ change."""
-
-    def __init__(self, access: Access, config: Config) -> None:
-        self._access = access
-        self._node = config.node
-        self._logged: dict[str, list[bytes]] = {}
-        self._must_list_undefined = bool(config.user)
-
-    def poll(self) -> None:
-        access = self._access
-        access.configured.refresh()
-        overridden = access.overridden()
-        for option, names in overridden.items():
-            if names != self._logged.get(option):
-                reason = overridden_warning(option, [self._node])
-                log.warning("credentials_overridden", option=option, users=_joined(names), reason=reason)
-        self._logged = overridden
-        if self._must_list_undefined and access.known:
-            self._must_list_undefined = False
-            if names := access.configured.undefined(access.users):
-                reason = "these users exist although `user` omits them; to remove one, run ACL DELUSER"
-                log.warning("users_not_configured", users=_joined(names), reason=reason)
-
-
-def _joined(names: list[bytes]) -> str:
-    return b",".join(names).decode(errors="replace")

@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 import structlog
 
+from respkv.acl.user import User
 from respkv.acl.users import Users, UsersError
 from respkv.fileio.disk import replace_file
 from respkv.reply import OK, Reply, RespError
@@ -31,11 +32,15 @@ TIMEOUT_S: Final = 60.0
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """The outcome of a request: an `error`, or the names of the users. `is_open` means that no login is needed."""
+    """The outcome of a request: an `error`, or the names of the users. `is_open` means that no login is needed.
+
+    The users in `disabled` are those whose stored rules were unreadable.
+    """
 
     error: str = ""
     reset: tuple[str, ...] = ()
     kept: tuple[str, ...] = ()
+    disabled: tuple[str, ...] = ()
     is_open: bool = False
 
 
@@ -58,9 +63,14 @@ class ResetRequests:
             self._finish(Result(error=error.reason))
             return
         self._is_busy = True
-        self._shared_users.change(
-            lambda users: (Users({**users, **configured}), OK), lambda reply: self._on_reply(configured, reply)
-        )
+        disabled: list[bytes] = []
+
+        def edit(users: Users) -> tuple[Users, Reply]:
+            blank = (name for name, user in users.items() if user.effect == User(name).effect)
+            disabled[:] = [name for name in blank if name not in configured] if self._access.is_unreadable else ()
+            return Users({**users, **configured}), OK
+
+        self._shared_users.change(edit, lambda reply: self._on_reply(configured, disabled, reply), salvages=True)
 
     def _is_requested(self) -> bool:
         try:
@@ -71,13 +81,15 @@ class ResetRequests:
         is_request = stat.S_ISREG(status.st_mode) and status.st_size == 0
         return is_request and status.st_uid in owners and self._clock.unix_s() - status.st_mtime < TIMEOUT_S
 
-    def _on_reply(self, configured: Users, reply: Reply) -> None:
+    def _on_reply(self, configured: Users, disabled: list[bytes], reply: Reply) -> None:
         self._is_busy = False
         if isinstance(reply, RespError):
             self._finish(Result(error=reply.text))
             return
-        kept = [name for name in self._access.users if name not in configured]
-        self._finish(Result(reset=_names(configured), kept=_names(kept), is_open=self._access.open))
+        kept = [name for name in self._access.users if name not in configured and name not in disabled]
+        self._finish(
+            Result(reset=_names(configured), kept=_names(kept), disabled=_names(disabled), is_open=self._access.open)
+        )
 
     def _finish(self, result: Result) -> None:
         if result.error:

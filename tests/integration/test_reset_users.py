@@ -31,7 +31,7 @@ def test_one_node_restores_access_to_a_running_cluster(tmp_path: Path, capsys: p
         assert "but it contains nodes" in capsys.readouterr().err
         first.options["REQUIREPASS"] = "rescue"
         first.start()
-        wait_until(lambda: "credentials_overridden" in first.log())
+        wait_until(lambda: "configured_users_applied" in first.log())
         for _ in range(2):
             assert main(["reset-users", str(first.directory)]) == 0
             assert "reset users: default\n" in capsys.readouterr().out
@@ -43,24 +43,15 @@ def test_one_node_restores_access_to_a_running_cluster(tmp_path: Path, capsys: p
                 assert (wire("AUTH app a"), wire("GET k")) == (b"OK", b"v")
 
 
-def test_an_overridden_requirepass_is_reported_until_it_is_applied(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def warns(port: int, password: str) -> bool:
-        main(["status", "--json", "--url", f"redis://:{password}@127.0.0.1:{port}"])
-        return "`requirepass` on n1 are not those in force" in capsys.readouterr().out
-
+def test_config_get_shows_requirepass_only_while_it_is_valid(tmp_path: Path) -> None:
     with respkv(tmp_path) as port, Wire(port) as wire:
         assert wire("CONFIG SET requirepass rotated") == wire("ACL SETUSER default resetpass >leaked") == b"OK"
-        assert warns(port, "leaked")
         assert wire("CONFIG GET requirepass") == [b"requirepass", b""]
 
         assert wire("CONFIG SET requirepass rotated") == wire("ACL SETUSER other") == b"OK"
         assert (accepts(port, "leaked"), accepts(port, "rotated")) == (False, True)
-        assert not warns(port, "rotated")
         assert wire("CONFIG GET requirepass") == [b"requirepass", b"rotated"]
 
         # A tool that writes back what CONFIG GET has shown must not remove the password.
         assert wire("ACL SETUSER default resetpass >third") == wire([b"CONFIG", b"SET", b"requirepass", b""]) == b"OK"
         assert (accepts(port, "default other"), accepts(port, "third")) == (False, True)
-        assert not warns(port, "third")

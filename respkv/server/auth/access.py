@@ -1,37 +1,22 @@
-"""Authentication and ACL enforcement on this node.
-
-Users come from the configuration (`requirepass`, `user`, `aclfile`) until an ACL command changes one. From then on they
-come from the user record (`respkv.server.auth.users`), which each node adopts as soon as it receives it. The record
-includes `default` only after an ACL command has changed that user; until then each node's own configuration defines it.
-
-A node that does not yet know whether a record exists (`known`) authenticates no clients.
-"""
+"""Authentication and ACL enforcement on this node."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Final
-
-import structlog
 
 from respkv import errors
 from respkv.acl.denials import AUTH, Denials, Entry
 from respkv.acl.selector import CHANNEL, COMMAND, DATABASE, KEY, Denial
-from respkv.acl.user import DEFAULT, User, default_user
-from respkv.acl.users import Users, UsersError
-from respkv.address import is_loopback
+from respkv.acl.user import DEFAULT, User
 from respkv.commands.core.table import Spec
 from respkv.config import Config
 from respkv.config.live import Live
-from respkv.keyspace.system import NONE, SystemRecord
 from respkv.reply import RespError
-from respkv.server.auth.configured import ConfiguredUsers
+from respkv.server.auth.in_force import UsersInForce, is_local
 from respkv.server.auth.passwords import RecentPasswords
 from respkv.server.clients.connection import Connection
 from respkv.system.clock import Clock
-
-log = structlog.get_logger()
 
 TOPLEVEL: Final = b"toplevel"
 MULTI: Final = b"multi"
@@ -40,7 +25,7 @@ LUA: Final = b"lua"
 Subscriptions = Iterable[tuple[bytes, bool]]  # (channel or pattern, whether it is a pattern)
 
 
-class Access:
+class Access(UsersInForce):
     """The ACL users of this node, and the log of denied requests.
 
     Args:
@@ -62,122 +47,26 @@ class Access:
         subscriptions_of: Callable[[Connection], Subscriptions],
         line_of: Callable[[Connection, str], bytes],
     ) -> None:
+        super().__init__(config)
         self.denials = Denials()
         self.passwords = RecentPasswords(clock)
-        self.known = True
-        self.record: SystemRecord = NONE
         self._subscriptions_of = subscriptions_of
         self._line_of = line_of
-        self._live = config
         self._clients = clients
         self._clock = clock
-        self._password = config.config.requirepass
-        self._local_default = default_user(self._password)
-        self.configured = ConfiguredUsers(config)
-        self.users = Users({DEFAULT: self._local_default, **self.configured.users})
-        config.watch(self._configure)
 
     @classmethod
     def without_clients(cls, config: Config, clock: Clock) -> Access:
         """Returns the users that `config` describes, for use outside a running node."""
         return cls(Live(config), {}, clock, subscriptions_of=lambda _: (), line_of=lambda _connection, _command: b"")
 
-    # -- users from the configuration
-
-    def read_file(self, path: Path) -> Users:
-        """Returns the users that ACL LOAD installs. Raises UsersError if the file is unreadable or invalid."""
-        return Users({DEFAULT: self._local_default, **self.configured.read_file(path)})
-
-    @property
-    def is_default_replicated(self) -> bool:
-        """Whether only a change of the user record can change `default`."""
-        return self.record.version > 0 and self.users[DEFAULT] is not self._local_default
-
-    @property
-    def requirepass(self) -> str:
-        """The value of `requirepass` if it is a password of `default`, otherwise ""."""
-        return self._password if set(self._local_default.passwords) <= set(self.users[DEFAULT].passwords) else ""
-
-    def users_to_reset(self) -> Users:
-        """Returns the users that `respkv reset-users` installs. Raises UsersError.
-
-        A password from `requirepass` is replicated, because other nodes may have an older one or none.
-        """
-        config = self._live.config
-        users = self.configured.users if config.aclfile is None else self.configured.read_file(config.aclfile)
-        if self._password:
-            return Users({DEFAULT: default_user(self._password), **users})
-        if users:
-            return users
-        if not _is_local(config):
-            raise UsersError(
-                "this node's configuration defines no users, and `default` would have no password: set requirepass or "
-                "user, restart this node, and try again"
-            )
-        return Users({DEFAULT: self._local_default})
-
-    def overridden(self) -> dict[str, list[bytes]]:
-        """Returns the options whose users are not those in force, each with the names of these users."""
-        return self.configured.overridden(self.users) if self.known else {}
-
-    def _configure(self, config: Config) -> None:
-        """Applies a changed `requirepass` to the `default` user, if nothing else defines that user."""
-        if config.requirepass == self._password:
-            return
-        is_own = self.users[DEFAULT] is self._local_default
-        self._password, self._local_default = config.requirepass, default_user(config.requirepass)
-        if is_own:
-            self._apply_users(self.users.with_user(self._local_default))
-
-    def set_local_password(self, password: str) -> None:
-        """Sets the password of a `default` user that comes from `user` or `aclfile`, and is not replicated."""
-        if (default := self.users[DEFAULT]) is not self._local_default:
-            self._apply_users(self.users.with_user(default.with_password(password)))
-
-    def _fallback_default(self) -> User:
-        """Returns the `default` user for a record that omits it.
-
-        Without `requirepass`, a configured `default` that restricts clients is preferred to an open one.
-        """
-        user = self.configured.users.get(DEFAULT)
-        if user is None or self._password or (user.enabled and user.open and user.everything):
-            return self._local_default
-        return user
-
-    # -- the replicated user record
-
-    def take(self, record: SystemRecord) -> bool:
-        """Adopts a user record if it is newer than the current one, and returns whether it was.
-
-        Two records can have the same version if a crash lost the first one's write; their contents then break the tie,
-        so that all nodes choose the same one. Raises UsersError for a malformed record.
-        """
-        if record <= self.record:
-            return False
-        known = self.users.without_user(self._local_default).values()
-        users = Users.from_record(record.content, self._fallback_default(), known)
-        self.record = record
-        log.info("users_changed", version=record.version, users=len(users))
-        self._apply_users(users)
-        return True
-
-    def record_of(self, users: Users) -> bytes:
-        """Serializes `users` for the replicated record, omitting `default` if no ACL command has changed it."""
-        return users.without_user(self._local_default).to_record()
-
-    def mark_known(self) -> None:
-        """Starts to authenticate clients, now that the user record has arrived or is known not to exist."""
-        if not self.known:
-            self.known = True
-            self._apply_users(self.users)
-
-    def _apply_users(self, users: Users) -> None:
-        """Makes `users` the current users, and applies the change to open connections."""
-        self.users = users
+    def _on_users_changed(self) -> None:
+        """Applies the users in force to open connections."""
+        users = self.users
         for connection in list(self._clients.values()):
             session = connection.session
             user = users.get(session.user.name)
-            if user is None:
+            if user is None or self.is_unreadable:
                 connection.revoke()
                 continue
             if user is not session.user:
@@ -233,7 +122,7 @@ class Access:
     def warning(self) -> str | None:
         """Returns a warning for the operator if the node listens on a non-loopback address without a password."""
         config = self._live.config
-        if not self.open or _is_local(config):
+        if not self.open or is_local(config):
             return None
         if config.protected_mode:
             return "without a password only local clients are served: set requirepass, or protected-mode no"
@@ -241,6 +130,8 @@ class Access:
 
     def no_auth(self, *, hello: bool = False) -> RespError:
         """Returns the error for a client that has not authenticated."""
+        if self.is_unreadable:
+            return errors.users_unreadable()
         if not self.known:
             return errors.users_unknown()
         return errors.hello_no_auth() if hello else errors.no_auth()
@@ -248,10 +139,10 @@ class Access:
     def log_in(self, connection: Connection, name: bytes, password: bytes, command: bytes) -> None:
         """Authenticates the connection as user `name`, for `command` (AUTH or HELLO).
 
-        Raises RespError: WRONGPASS, or LOADING until the users are known.
+        Raises RespError: WRONGPASS, LOADING until the users are known, or DENIED while they are unreadable.
         """
-        if not self.known:
-            raise errors.users_unknown()
+        if self.is_unreadable or not self.known:
+            raise self.no_auth()
         user = self.users.get(name)
         if user is None or not user.accepts(password):
             self._log_denial(connection, Denial(AUTH, 0), TOPLEVEL, command.decode().lower(), command, name)
@@ -333,10 +224,6 @@ _SCRIPT_REASONS: Final = {
     KEY: "can't access at least one of the keys mentioned in the command arguments",
     CHANNEL: "can't publish to the channel mentioned in the command",
 }
-
-
-def _is_local(config: Config) -> bool:
-    return all(is_loopback(address.removeprefix("-")) for address in config.bind_addresses)
 
 
 def _denial_error(denial: Denial, spec: Spec) -> RespError:

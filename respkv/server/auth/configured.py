@@ -1,17 +1,21 @@
-"""The users that a node's configuration defines, and how they differ from those in force.
+"""The users that a node's configuration defines.
 
-An option (`requirepass`, `user` or `aclfile`) is *overridden* if its users are not those in force, normally because the
-replicated users take precedence over the configuration.
+A *setting* is a part of that definition that is edited as a whole: `requirepass`, the credentials of a user, or its
+permissions. An option (`requirepass`, `user` or `aclfile`) is *overridden* if its users are not those in force.
 """
 
 from __future__ import annotations
 
-import contextlib
 from pathlib import Path
+from typing import Final
 
 from respkv.acl.user import DEFAULT, User, default_user
-from respkv.acl.users import Users, UsersError
+from respkv.acl.users import Users, UsersError, permissions_as_written
 from respkv.config.live import Live
+
+REQUIREPASS: Final = b"requirepass"
+CREDENTIALS: Final = b"credentials:"  # followed by the user's name, as is the next
+PERMISSIONS: Final = b"permissions:"
 
 
 class ConfiguredUsers:
@@ -19,16 +23,17 @@ class ConfiguredUsers:
 
     Attributes:
         users: those in `user` or `aclfile`. It has `default` only if they define that user.
+        settings: the value of each setting. It is replaced, and never modified.
     """
 
     def __init__(self, live: Live) -> None:
         self._live = live
-        self._file_state: tuple[int, ...] = ()
-        self._compared: tuple[Users, Users, list[bytes]] | None = None  # configured, in force, and the differences
+        self.settings: dict[bytes, bytes] = {}
+        self.note_requirepass()
         config = live.config
         if config.aclfile is None:
             text = "".join(f"user {line}\n" for line in config.user)
-            self.users = self._parse(text.encode("utf-8", "surrogateescape"), "line")
+            self.parse(text.encode("utf-8", "surrogateescape"), "line")
         elif config.user:
             raise UsersError("users may be defined in the configuration or in an ACL file, but not both")
         else:
@@ -39,26 +44,33 @@ class ConfiguredUsers:
         """Whether new users may use all channels until a rule says otherwise."""
         return self._live.config.acl_pubsub_default == "allchannels"
 
-    def read_file(self, path: Path) -> Users:
-        """Reads `users` from the ACL file and returns them. Raises UsersError if it is unreadable or invalid."""
+    def note_requirepass(self) -> None:
+        """Takes the current `requirepass` as the configured one. After CONFIG SET alone, it is not."""
+        self.settings = {setting: value for setting, value in self.settings.items() if setting != REQUIREPASS}
+        if password := self._live.config.requirepass:
+            self.settings[REQUIREPASS] = password.encode("utf-8", "surrogateescape")
+
+    def read_file(self, path: Path) -> None:
+        """Reads the users from the ACL file. Raises UsersError if it is unreadable or invalid."""
         try:
-            self._file_state = _state_of(path)
             text = path.read_bytes()
         except OSError as error:
             raise UsersError(f"Error loading ACLs, opening file '{path}': {error.strerror}") from None
-        self.users = self._parse(text, str(path))
-        return self.users
+        self.parse(text, str(path))
 
-    def refresh(self) -> None:
-        """Reads the ACL file again if it has changed. An unusable file, which ACL LOAD reports, changes nothing."""
-        path = self._live.config.aclfile
-        with contextlib.suppress(OSError, UsersError):
-            if path is not None and path.is_file() and _state_of(path) != self._file_state:
-                self.read_file(path)
-
-    def _parse(self, text: bytes, source: str) -> Users:
+    def parse(self, text: bytes, source: str) -> None:
+        """Takes the users from the content of an ACL file. Raises UsersError."""
         undefined = User(DEFAULT)
-        return Users.from_text(text, source, undefined, every_channel=self.every_channel).without_user(undefined)
+        users = Users.from_text(text, source, undefined, every_channel=self.every_channel).without_user(undefined)
+        self.settings = {setting: value for setting, value in self.settings.items() if setting == REQUIREPASS}
+        # Not `describe_permissions`, whose text changes with the commands of a release and would look like an edit.
+        for name, permissions in permissions_as_written(text).items():
+            self.settings[CREDENTIALS + name] = users[name].describe_credentials()
+            self.settings[PERMISSIONS + name] = permissions
+        password = self._live.config.requirepass
+        if password and DEFAULT in users and users[DEFAULT].open:  # as ACL SAVE writes it before a password is set
+            users = users.with_user(users[DEFAULT].with_password(password))
+        self.users = users
 
     def overridden(self, in_force: Users) -> dict[str, list[bytes]]:
         """Returns the overridden options, each with the names of the users that differ.
@@ -70,29 +82,11 @@ class ConfiguredUsers:
             default.enabled and default.passwords == default_user(config.requirepass).passwords
         ):
             found["requirepass"] = [DEFAULT]
-        if self._compared is None or self._compared[0] is not self.users or self._compared[1] is not in_force:
-            self._compared = self.users, in_force, self._differing(in_force)
-        if names := self._compared[2]:
+        names = [
+            name for name, user in self.users.items() if name not in in_force or user.effect != in_force[name].effect
+        ]
+        if config.aclfile is not None:
+            names += [name for name in in_force if name not in self.users and name != DEFAULT]
+        if names:
             found["user" if config.aclfile is None else "aclfile"] = names
         return found
-
-    def _differing(self, in_force: Users) -> list[bytes]:
-        names = [name for name, user in self.users.items() if not _are_equivalent(user, in_force.get(name))]
-        return names if self._live.config.aclfile is None else names + self.undefined(in_force)
-
-    def undefined(self, in_force: Users) -> list[bytes]:
-        """Returns the names of the users in force, other than `default`, that the configuration does not define."""
-        return [name for name in in_force if name not in self.users and name != DEFAULT]
-
-
-def _state_of(path: Path) -> tuple[int, ...]:
-    status = path.stat()
-    return status.st_ino, status.st_size, status.st_mtime_ns
-
-
-def _are_equivalent(user: User, other: User | None) -> bool:
-    return user is other or (other is not None and _effect(user) == _effect(other))
-
-
-def _effect(user: User) -> object:
-    return user.enabled, user.open, set(user.passwords), user.describe_permissions()

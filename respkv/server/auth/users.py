@@ -19,6 +19,8 @@ confirm a change only after writing it there. They also write the file when they
 with neither authenticates no clients until a peer has sent it the record. After the first membership change every node
 keeps the file, because its replica of shard 0 may be incomplete or may be removed. A node whose disk is full confirms
 without the file, so that it cannot block changes. If it restarts, it is like a node that was disconnected.
+
+A node that cannot read the record confirms nothing, and makes no change except for `respkv reset-users`.
 """
 
 from __future__ import annotations
@@ -33,21 +35,25 @@ from typing import Any, Final
 import structlog
 
 from respkv import errors
-from respkv.acl.users import Users, UsersError
+from respkv.acl.users import Users
 from respkv.cluster.map import ClusterMap
 from respkv.commands.core.table import Growth
 from respkv.control.system_record import SystemRecordClient
+from respkv.errors import KnownError
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.system import NONE, USERS, SystemRecord, system_key
 from respkv.net.schema import Count, Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
-from respkv.reply import Reply, RespError
+from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
+from respkv.server.auth.baseline import Baseline
+from respkv.server.auth.committer import EditCommitter
 from respkv.server.auth.users_file import read_record, write_record
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import awaited
 from respkv.shard.replica.replica import Replica
+from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 
 log = structlog.get_logger()
@@ -113,6 +119,8 @@ class SharedUsers(Service):
         self._write_failed = False  # whether the last write of the file failed
         self._is_disk_full = False  # whether that was the cause
         self._needs_file = False
+        commit = functools.partial(self.change, lambda users: (users, OK))
+        self._committer = EditCommitter(access, Baseline(file.parent, disk), worker, commit)
         access.known = False
 
     # -- start and stop
@@ -122,6 +130,7 @@ class SharedUsers(Service):
 
         `replica` is this node's replica of shard 0, if it has one.
         """
+        self._committer.start()
         self._needs_file |= replica is None
         if self._needs_file:
             self._read_file()
@@ -169,12 +178,15 @@ class SharedUsers(Service):
                     await self._progress.wait()
 
     def tick(self) -> None:
-        """Retries a failed write of the `users` file, and enables authentication once the local replica of shard 0 is
-        known to be complete. Call periodically.
+        """Retries failed writes of the local files, enables authentication once the local replica of shard 0 is known
+        to be complete, and commits the edits of the configuration. Call periodically.
         """
         self._start_persisting()
         if not self._access.known and self._replica_is_authoritative():
             self._mark_known()
+        self._committer.tick()
+        if self._committer.must_write_baseline:
+            self._spawn(self._committer.write_baseline())
 
     def _replica_is_authoritative(self) -> bool:
         """Returns whether the local replica would have the record if one exists.
@@ -186,6 +198,13 @@ class SharedUsers(Service):
             return False
         if self._access.record.version > 0:
             return True
+        try:
+            if replica.machine.db.system_record(USERS) != NONE:
+                return False
+        except Damaged:
+            if not self._access.is_unreadable:
+                self._access.admit_nobody("the record is corrupt on disk")
+            return False
         group, key = replica.group, system_key(USERS)
         if group.is_learner or not self._handle.leadership.follows_log:
             return False
@@ -203,15 +222,23 @@ class SharedUsers(Service):
 
     # -- changes
 
-    def change(self, edit: Edit, answer: Callable[[Reply], None]) -> None:
-        """Applies `edit` to the cluster's users, and calls `answer` with the reply when the outcome is known."""
-        self._spawn(self._change(edit, answer))
+    def change(self, edit: Edit, answer: Callable[[Reply], None], *, salvages: bool = False) -> None:
+        """Applies `edit` to the cluster's users, and calls `answer` with the reply when the outcome is known.
 
-    async def _change(self, edit: Edit, answer: Callable[[Reply], None]) -> None:
+        An unreadable record fails the change, unless it `salvages`: `edit` then gets the users that can be read.
+        """
+        self._spawn(self._change(edit, answer, salvages))
+
+    def answer_after_baseline(self, answer: Callable[[Reply], None]) -> None:
+        """Calls `answer` with OK once the baseline includes the configuration that a command has just saved."""
+        self._spawn(self._committer.write_baseline()).add_done_callback(lambda _: answer(OK))
+
+    async def _change(self, edit: Edit, answer: Callable[[Reply], None], salvages: bool) -> None:
         reply: Reply = errors.internal()
         try:
             async with asyncio.timeout(self._handle.timeout_s * 2):  # the proposal times out within half of this
-                reply = await self._try_change(edit)
+                await self._committer.write_baseline()  # ACL LOAD may have read a new file
+                reply = await self._try_change(edit, salvages)
         except RespError as error:
             reply = error.with_traceback(None)
         except TimeoutError:
@@ -224,17 +251,20 @@ class SharedUsers(Service):
         finally:
             answer(reply)
 
-    async def _try_change(self, edit: Edit) -> Reply:
+    async def _try_change(self, edit: Edit, salvages: bool) -> Reply:
         access = self._access
         while True:
-            users = access.users
+            if access.is_unreadable and not salvages:
+                raise errors.users_unreadable()
+            users = access.salvaged_users() if access.is_unreadable else access.users
             try:
                 changed, reply = edit(users)
             except RespError:
                 if await self._catch_up():
                     continue
                 raise
-            if changed is users:  # a new record would take precedence over the configured users from now on
+            # A needless first record would replace the configured users of the other nodes.
+            if changed is users and not access.differs_from_record:
                 if await self._catch_up():
                     continue
                 return reply
@@ -243,6 +273,8 @@ class SharedUsers(Service):
                 raise RespError(restriction.error.text)
             content = access.record_of(changed)
             outcome = await awaited(functools.partial(self._client.write, access.record.version, content))
+            if salvages and KnownError.of(outcome) is KnownError.CORRUPT_VALUE:
+                outcome = await awaited(functools.partial(self._client.replace_lost, access.record.version, content))
             if isinstance(outcome, int):
                 self._on_record(SystemRecord(outcome, content))
                 await self._wait_for_confirmations(outcome)
@@ -260,8 +292,6 @@ class SharedUsers(Service):
         if isinstance(found, RespError):
             raise found
         self._on_record(found)
-        if found.version > self._access.record.version:
-            raise errors.generic("this node cannot parse the cluster's users; upgrade it, or use another node")
 
     async def _wait_for_confirmations(self, version: int) -> None:
         """Waits until this node has persisted its record and every connected peer enforces `version`."""
@@ -272,7 +302,7 @@ class SharedUsers(Service):
     def _on_record(self, record: SystemRecord) -> None:
         """Adopts and propagates a record if it is new. It comes from the replica, a peer or a local change."""
         before = self._access.record.version
-        adopted = self._adopt(record)
+        adopted = self._access.take(record)
         if adopted and record.version == before:
             self._peer_versions.clear()  # peers may have confirmed the other record with this version
         if adopted and self._may_confirm:
@@ -286,13 +316,6 @@ class SharedUsers(Service):
             self._persisting = True
             self._spawn(self._persist())
 
-    def _adopt(self, record: SystemRecord) -> bool:
-        try:
-            return self._access.take(record)
-        except UsersError as error:
-            log.warning("users_not_understood", version=record.version, reason=str(error))
-            return False
-
     # -- other nodes
 
     def _version_of(self, peer: str) -> int:
@@ -305,7 +328,7 @@ class SharedUsers(Service):
 
     def _announce(self, peer: str) -> None:
         """Sends `peer` the enforced version, with the record itself if the peer may not have it."""
-        if self._access.known and self._may_confirm:
+        if self._access.known and self._may_confirm and not self._access.is_unreadable:
             record = self._access.record
             has_record = self._version_of(peer) >= record.version
             message = UsersAck(SHARD, record.version) if has_record else UsersRecord(SHARD, *record)
@@ -349,15 +372,16 @@ class SharedUsers(Service):
         for peer in self._messenger.peers:
             self._announce(peer)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     # -- the local file
 
     def _read_file(self) -> None:
         record = read_record(self._file)
-        if record is not None and (record == NONE or self._adopt(record)):
+        if record is not None and (record == NONE or self._access.take(record)):
             self._persisted = record
             self._access.mark_known()

@@ -224,17 +224,18 @@ def acl_load(call: Call, live: Live, access: Access, shared_users: SharedUsers) 
     tips="request_policy:all_nodes response_policy:all_succeeded",
     complexity="O(N) for N users",
 )
-def acl_save(call: Call, live: Live, access: Access) -> Reply:
-    file = _file(live)
+def acl_save(call: Call, live: Live, access: Access, shared_users: SharedUsers) -> Later:
+    file, text = _file(live), access.users.to_text()
     try:
-        replace_file(file, access.users.to_text())
+        replace_file(file, text)
     except OSError as error:
         log.warning("acl_file_not_saved", file=str(file), error=str(error))
         raise errors.generic(
             "There was an error trying to save the ACLs. Please check the server logs for more information"
         ) from None
-    access.configured.refresh()
-    return OK
+    access.note_saved(text)
+    shared_users.answer_after_baseline(call.later_exclusive())
+    return LATER
 
 
 # --- the denial log ---

@@ -145,7 +145,7 @@ def config_resetstat(call: Call, sources: MetricSources) -> Reply:
     summary="Write the changes made by CONFIG SET to the configuration file",
     tips="request_policy:all_nodes response_policy:all_succeeded",
 )
-def config_rewrite(call: Call, live: Live) -> Reply:
+def config_rewrite(call: Call, live: Live, access: Access, shared_users: SharedUsers) -> Reply | Later:
     """Writes the changes made by CONFIG SET to the configuration file, preserving its other content."""
     from respkv.config.rewrite import rewritten
 
@@ -157,7 +157,11 @@ def config_rewrite(call: Call, live: Live) -> Reply:
         log.warning("config_not_rewritten", file=str(live.config.file), error=str(error))
         raise errors.generic(f"Rewriting config file: {error.strerror or error}") from None
     log.info("config_rewritten", file=str(live.config.file))
-    return OK
+    if "requirepass" not in live.changed:
+        return OK
+    access.note_rewritten()
+    shared_users.answer_after_baseline(call.later_exclusive())
+    return LATER
 
 
 declare_help(

@@ -230,6 +230,8 @@ class Readiness:
         """Returns why the node is not ready, or None if it is."""
         if self.phase is not None:
             return self.phase
+        if self._access.is_unreadable:
+            return "the stored users are unreadable: see users_not_understood in the log"
         now = self._clock.now()
         contacts = [contact for contact in self._contacts.values() if contact.shard.tokens]
         for contact in contacts:

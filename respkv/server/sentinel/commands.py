@@ -13,6 +13,7 @@ from respkv.acl.user import DEFAULT
 from respkv.commands.core.glob import matches
 from respkv.reply import NULL_ARRAY, OK, PONG, Encoded, Push, Reply, RespError, Simple
 from respkv.resp.encoder import encode
+from respkv.server.auth.access import Access
 from respkv.server.commands.connection import parse_protocol, set_name
 from respkv.server.host.reported_version import ReportedVersion
 from respkv.server.sentinel.events import CHANNELS, EventSource
@@ -50,7 +51,8 @@ class SentinelClient:
         has_quit: the connection must be closed after the last reply.
     """
 
-    def __init__(self, session: Session, records: SentinelRecords, version: ReportedVersion) -> None:
+    def __init__(self, session: Session, records: SentinelRecords, version: ReportedVersion, access: Access) -> None:
+        self._access = access
         self.session = session
         self.records = records
         self.version = version
@@ -67,6 +69,8 @@ class SentinelClient:
         """Executes one command and returns its encoded reply."""
         try:
             name, command = _resolve(args)
+            if self._access.is_unreadable:
+                raise errors.users_unreadable()
             if not self.session.authenticated and name not in _BEFORE_AUTH:
                 raise errors.no_auth()
             if self.subscriptions and self.session.protocol == 2 and name not in _WHILE_SUBSCRIBED:

@@ -84,7 +84,7 @@ class Sentinel(Service):
     def connect(self) -> SentinelConnection:
         """Returns the protocol object for a client that the Sentinel listener has accepted."""
         session = Session(cluster_view=False, user=self._user, authenticated=self._user.open)
-        return SentinelConnection(self, SentinelClient(session, self._records, self._version))
+        return SentinelConnection(self, SentinelClient(session, self._records, self._version, self._access))
 
     @property
     def client_count(self) -> int:

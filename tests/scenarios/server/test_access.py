@@ -219,10 +219,7 @@ def test_users_survive_a_restart_and_an_acl_file_is_loaded_and_saved(tmp_path: P
         file.write_text("user default on nopass ~* &* +@all\n")
         sim.restart("a")
         sim.wait_caught_up()
-        wire = sim.connect("a")  # the stored users take precedence over the file
-        assert wire("ACL USERS") == [b"alice", b"carol", b"default"]
-        assert wire("ACL LOAD") == b"OK"
-        assert wire("ACL USERS") == [b"default"]
+        assert sim.call("a", "ACL USERS") == [b"default"]
 
 
 def test_users_can_be_defined_in_the_config_file(tmp_path: Path) -> None:

@@ -8,12 +8,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from structlog.testing import capture_logs
 
 from respkv.commands.core.table import Growth
 from respkv.config import Config
 from respkv.keyspace.system import SystemRecord
-from respkv.node.alerts import CredentialsLog
 from respkv.node.reset_users import REQUEST_FILE, ResetRequests, Result
 from respkv.reply import RespError
 from respkv.server.auth.access import Access
@@ -34,7 +32,8 @@ LOCKED_OUT = SystemRecord(1, b"user app on >a\nuser default off\n")
         ({"requirepass": "new"}, "default on >old", {"requirepass": [b"default"]}),
         ({"requirepass": "new"}, "default on >old >new", {"requirepass": [b"default"]}),
         ({"requirepass": "new"}, "default off >new", {"requirepass": [b"default"]}),
-        ({"requirepass": "new", "user": ("default on nopass",)}, None, {"requirepass": [b"default"]}),
+        ({"requirepass": "new", "user": ("default on >other",)}, None, {"requirepass": [b"default"]}),
+        ({"requirepass": "new", "user": ("default on nopass",)}, None, {}),
         ({"user": ("bob on >a >b +get",)}, "bob reset on >b >a +get\nuser other on", {}),
         ({"user": ("bob on >new",)}, "bob on >old", {"user": [b"bob"]}),
         ({"user": ("bob on +get",)}, "bob on +@all", {"user": [b"bob"]}),
@@ -45,34 +44,7 @@ def test_overridden_options(options: dict[str, Any], stored: str | None, overrid
     access = Access.without_clients(Config(**options), stopped_clock())
     if stored is not None:
         access.take(SystemRecord(1, f"user {stored}\n".encode()))
-    assert access.overridden() == overridden
-
-
-def test_an_acl_file_is_logged_once_each_time_that_it_starts_to_differ(tmp_path: Path) -> None:
-    config = Config(aclfile=tmp_path / "users.acl")
-    config.aclfile.write_text("user bob on\n")
-    access = Access.without_clients(config, stopped_clock())
-    access.take(SystemRecord(1, b"user bob on\nuser eve on\n"))
-    credentials = CredentialsLog(access, config)
-    with capture_logs() as logs:
-        for text in ("user bob on\n", "nonsense\n", "user bob on\nuser eve on\n", "user bob off\nuser eve on\n"):
-            config.aclfile.write_text(text)
-            credentials.poll()
-    assert [(entry["event"], entry["users"]) for entry in logs] == [
-        ("credentials_overridden", "eve"),
-        ("credentials_overridden", "bob"),
-    ]
-
-
-def test_a_user_whose_line_was_deleted_is_logged_at_startup() -> None:
-    config = Config(user=("bob on",))
-    access = Access.without_clients(config, stopped_clock())
-    access.take(SystemRecord(1, b"user bob on\nuser eve on\n"))
-    credentials = CredentialsLog(access, config)
-    with capture_logs() as logs:
-        credentials.poll()
-        credentials.poll()
-    assert [(entry["event"], entry["users"]) for entry in logs] == [("users_not_configured", "eve")]
+    assert access.configured.overridden(access.users) == overridden
 
 
 def polled(directory: Path, shard: Shard, **options: Any) -> Access:

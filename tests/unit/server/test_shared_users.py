@@ -101,7 +101,7 @@ async def test_no_reply_rests_on_a_copy_whose_successor_is_unparsable(tmp_path: 
     call: Any = SimpleNamespace(args=[b"ACL", b"DELUSER", b"bob"], later_exclusive=lambda: answers.append)
     acl_deluser(call, node.shared_users)
     await run_loop()
-    assert "cannot parse the cluster's users" in str(answers[0])
+    assert "cannot read the stored users" in str(answers[0])
     retried = node.add_user(b"alice")
     await run_loop()
     assert ([*map(str, retried)], shard.record.version) == ([str(answers[0])], 1)
@@ -255,8 +255,8 @@ async def test_an_unparsable_copy_admits_no_client(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard())
     write_record(node.file, SystemRecord(5, b"nonsense\n"), Disk())
     restarted = Node(tmp_path, Shard())
-    assert not restarted.access.known
-    assert restarted.access.record.version == 0
+    assert restarted.access.is_unreadable
+    assert not restarted.access.open
 
 
 @on_virtual_time
@@ -330,11 +330,12 @@ async def test_a_malformed_message_breaks_the_link(tmp_path: Path, message: list
 
 
 @on_virtual_time
-async def test_an_unparsable_record_changes_nothing(tmp_path: Path) -> None:
+async def test_an_unparsable_record_closes_the_node_until_a_readable_one_follows(tmp_path: Path) -> None:
     node = Node(tmp_path, Shard(), ("n2",))
     node.receive("n2", [USERS_RECORD, 0, 5, ALICE])
     node.receive("n2", [USERS_RECORD, 0, 6, b"nonsense\n"])
-    assert node.access.record.version == 5
+    await run_loop()
+    assert (list(node.access.users), node.access.open, node.sent) == ([b"default"], False, [])
     # Rules about commands of a later release are ignored, because they cannot allow or deny anything here.
     node.receive("n2", [USERS_RECORD, 0, 7, b"user bob on nopass resetchannels -@all +hget2 +get\n"])
     assert node.access.record.version == 7

@@ -1,0 +1,98 @@
+"""Applies the edits of a node's configuration to the cluster's users.
+
+An *edit* is a setting (`respkv.server.auth.configured`) that differs from the node's baseline
+(`respkv.server.auth.baseline`). An outdated file therefore changes nothing, and neither does a node without a baseline.
+The node enforces its edits from its start, on top of every record that it adopts, until it has committed them.
+
+The same edit is usually made on all nodes, which may restart weeks apart, and a later one must not undo the ACL
+commands of that time. The record therefore starts with a *receipt* for the last edit of each setting:
+
+    # edit <version of the record> <setting> <SHA-256 of the value>
+
+A node skips an edit that has a receipt newer than its baseline. A receipt reveals no more than the password hashes
+that were committed with it.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from typing import Final
+
+from respkv.acl.user import DEFAULT, User, default_user
+from respkv.acl.users import Users
+from respkv.keyspace.system import SystemRecord
+from respkv.server.auth.configured import CREDENTIALS, PERMISSIONS, REQUIREPASS, ConfiguredUsers
+
+_RECEIPT: Final = re.compile(rb"^# edit (\d{1,20}) (\S+) ([0-9a-f]{64})$", re.MULTILINE)
+
+
+class Edits:
+    """The edits that this node has yet to commit.
+
+    Attributes:
+        pending: the edited settings.
+        since: the version of the record at the baseline, or None until a node's first start has seen the record.
+    """
+
+    def __init__(self, configured: ConfiguredUsers) -> None:
+        self._configured = configured
+        self.pending: frozenset[bytes] = frozenset()
+        self.since: int | None = 0
+
+    def applied(self, stored: Users, record: SystemRecord, local_default: User, password: str) -> Users:
+        """Returns `stored`, the users of `record`, with the edits; the same object if they change nothing.
+
+        `password` is the value of `requirepass`, and `local_default` the `default` user that it defines.
+        """
+        users, edits = dict(stored), self._without_receipt(record)
+        names = {setting.partition(b":")[2] for setting in edits - {REQUIREPASS}}
+        for name in names if record.version else ():  # without a record, the configuration is in force
+            if name in self._configured.users:
+                self._update(users, name, edits)
+            elif name != DEFAULT:
+                users.pop(name, None)
+            elif (default := users[DEFAULT]) is not local_default and (password or default.passwords):
+                # A missing line revokes the passwords, but must not open the cluster.
+                users[DEFAULT] = default_user(password) if password else default.changed([b"resetpass"])
+        if password and (default := users[DEFAULT]) is not local_default:
+            is_edited = REQUIREPASS in edits and CREDENTIALS + DEFAULT not in edits
+            # A password that is already valid was added for a rotation, during which the old one must stay valid.
+            is_valid = set(local_default.passwords) <= set(default.passwords)
+            if (is_edited and not is_valid) or (self.since is None and default.open):
+                users[DEFAULT] = default.with_password(password)
+        return stored if users == dict(stored) else Users(users)
+
+    def _update(self, users: dict[bytes, User], name: bytes, edits: frozenset[bytes]) -> None:
+        """Changes only the edited half of a user, so that new permissions do not bring back a revoked password."""
+        configured, user = self._configured.users[name], users.get(name)
+        if CREDENTIALS + name in edits:
+            keeps_permissions = user is not None and PERMISSIONS + name not in edits
+            users[name] = configured.with_permissions_of(user) if user and keeps_permissions else configured
+        elif user is not None:
+            users[name] = user.with_permissions_of(configured)
+
+    def receipts(self, record: SystemRecord, *, has_default: bool) -> bytes:
+        """Returns the receipts for the successor of `record`. `has_default` says whether that defines `default`."""
+        receipts = _receipts_in(record)
+        for setting in self.needing_receipts(record, has_default=has_default):
+            receipts[setting] = record.version + 1, self._digest(setting)
+        return b"".join(b"# edit %d %b %b\n" % (version, key, digest) for key, (version, digest) in receipts.items())
+
+    def needing_receipts(self, record: SystemRecord, *, has_default: bool) -> list[bytes]:
+        """Returns the edits that `record` lacks. `requirepass` stays out of a record that omits `default`."""
+        return sorted(setting for setting in self._without_receipt(record) if has_default or setting != REQUIREPASS)
+
+    def _without_receipt(self, record: SystemRecord) -> frozenset[bytes]:
+        return self.pending and self.pending - {
+            setting
+            for setting, (version, digest) in _receipts_in(record).items()
+            if version > (self.since or 0) and digest == self._digest(setting)
+        }
+
+    def _digest(self, setting: bytes) -> bytes:
+        return sha256(b"%b %b" % (setting, self._configured.settings.get(setting, b""))).hexdigest().encode()
+
+
+def _receipts_in(record: SystemRecord) -> dict[bytes, tuple[int, bytes]]:
+    return {setting: (int(version), digest) for version, setting, digest in _RECEIPT.findall(record.content)}

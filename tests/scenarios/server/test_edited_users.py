@@ -1,0 +1,194 @@
+"""A start applies what was edited in the configured users since the previous one, and nothing else."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.server.auth import baseline
+from tests.sim.cluster import Sim
+
+ADMIN = "admin on >admin ~* &* +@all"
+OLD = (ADMIN, "app on >old ~* +get", "leaver on >secret")
+NEW = (ADMIN, "app on >new ~* +get")
+
+
+@pytest.fixture(autouse=True)
+def _cheap_digests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(baseline, "_ITERATIONS", 1)
+
+
+def admin(sim: Sim, name: str, command: str) -> Any:
+    with sim.connect(name) as wire:
+        assert wire("AUTH admin admin") == b"OK"
+        return wire(command)
+
+
+@contextmanager
+def with_record(nodes: int = 3, **options: Any) -> Iterator[Sim]:
+    with Sim(nodes=nodes, **options) as sim:
+        assert admin(sim, "a", "ACL SETUSER monitor on >monitor") == b"OK"
+        sim.run(1)
+        yield sim
+
+
+def restart(sim: Sim, name: str, **options: Any) -> None:
+    sim[name].options |= options
+    sim.restart(name)
+    sim.run(3)
+
+
+def valid(sim: Sim, name: str, *logins: str) -> list[str]:
+    logins = logins or ("app old", "app new", "app newer", "leaver secret")
+    return [login for login in logins if sim.call(name, f"AUTH {login}") == b"OK"]
+
+
+@pytest.mark.parametrize("replicas", [3, 1])
+def test_one_start_applies_an_edit_to_all_nodes_and_an_outdated_node_does_not_undo_it(replicas: int) -> None:
+    with with_record(user=OLD, replicas=replicas) as sim:
+        restart(sim, "b", user=NEW)
+        restart(sim, "c")
+        for name in "abc":
+            assert valid(sim, name) == ["app new"]
+            assert valid(sim, name, "monitor monitor")
+        restart(sim, "b", user=OLD)
+        assert valid(sim, "a") == ["app old", "leaver secret"]
+
+
+def test_the_same_edit_on_another_node_does_not_undo_later_commands() -> None:
+    with with_record(user=OLD) as sim:
+        restart(sim, "a", user=NEW)
+        assert admin(sim, "c", "ACL SETUSER app <new >newer") == admin(sim, "c", "ACL SETUSER leaver on >secret")
+        restart(sim, "b", user=NEW)
+        assert valid(sim, "b") == valid(sim, "a") == ["app newer", "leaver secret"]
+
+
+def test_edited_permissions_do_not_bring_back_revoked_credentials() -> None:
+    with with_record(1, user=OLD) as sim:
+        assert (admin(sim, "a", "ACL SETUSER app <old >new"), admin(sim, "a", "ACL DELUSER leaver")) == (b"OK", 1)
+        restart(sim, "a", user=(ADMIN, "app on >old ~* +set", "leaver on >secret +get"))
+        assert valid(sim, "a") == ["app new"]
+        assert admin(sim, "a", "ACL DRYRUN app SET k v") == b"OK" != admin(sim, "a", "ACL DRYRUN app GET k")
+
+
+def test_a_node_enforces_its_edit_before_it_can_commit_it_and_across_a_crash() -> None:
+    with with_record(user=OLD) as sim:
+        sim.kill("bc")
+        for options in ({"user": NEW}, {}):
+            sim["a"].options |= options
+            sim.restart("a")
+            assert valid(sim, "a") in ([], ["app new"])
+            sim.run(10)
+            assert valid(sim, "a") == ["app new"]
+        sim.start("bc")
+        sim.run_until(lambda: valid(sim, "b") == valid(sim, "c") == ["app new"])
+
+
+def test_an_edit_that_is_reverted_after_a_crash_at_its_commit_is_undone() -> None:
+    with with_record(user=OLD) as sim:
+        sim["b"].options["user"] = NEW
+        sim.restart("b")
+        sim.run_until(lambda: b"leaver" not in sim["a"].server.access.users)
+        restart(sim, "b", user=OLD)
+        assert valid(sim, "a") == ["app old", "leaver secret"]
+
+
+def test_a_first_start_changes_no_user_and_reports_the_difference() -> None:
+    with with_record(user=OLD) as sim:
+        restart(sim, "a", user=NEW)
+        joined = sim.join(user=OLD)
+        sim.run(3)
+        assert valid(sim, joined) == valid(sim, "a") == ["app new"]
+        assert [(each["on"], each["users"]) for each in sim.events("credentials_overridden")] == [
+            (joined, "app,leaver")
+        ]
+        assert b"overridden_credentials:user\r\n" in admin(sim, joined, "INFO respkv")
+        assert b"overridden_credentials:\r\n" in admin(sim, "b", "INFO respkv")
+
+
+def test_edits_create_no_record_and_the_baseline_reveals_no_password() -> None:
+    with Sim(nodes=1, user=OLD, requirepass="first") as sim:
+        restart(sim, "a", user=NEW, requirepass="second")
+        assert valid(sim, "a", "app old", "app new", "first", "second") == ["app new", "second"]
+        assert sim["a"].server.access.record.version == 0
+        assert admin(sim, "a", "ACL SETUSER monitor") == b"OK"
+        restart(sim, "a", requirepass="third")
+        assert b"requirepass" not in sim["a"].server.access.record.content
+        stored = (sim["a"].disk.root / baseline.NAME).read_bytes()
+        assert b"third" not in stored
+        assert sha256(b"third").hexdigest().encode() not in stored
+
+
+@pytest.mark.parametrize("is_upgrade", [False, True])
+def test_adding_requirepass_closes_a_stored_default_and_removing_it_does_not_open_it(is_upgrade: bool) -> None:
+    with Sim(nodes=3) as sim:
+        assert sim.call("a", "ACL SETUSER default -flushall") == b"OK"
+        if is_upgrade:
+            sim.act("b", lambda: sim["b"].disk.unlink(sim["b"].disk.root / baseline.NAME))
+        for password in ("secret", ""):
+            restart(sim, "b", requirepass=password)
+            assert all(str(sim.call(name, "GET k")).startswith("NOAUTH") for name in "abc")
+        with sim.connect("a") as wire:
+            assert wire("AUTH secret") == b"OK"
+            assert str(wire("FLUSHALL")).startswith("NOPERM")
+
+
+def test_requirepass_replaces_the_password_unless_it_was_added_for_a_rotation() -> None:
+    with with_record(1, user=(ADMIN,), requirepass="first") as sim:
+        assert admin(sim, "a", "ACL SETUSER default >second") == b"OK"
+        restart(sim, "a", requirepass="second")
+        assert valid(sim, "a", "first", "second") == ["first", "second"]
+        restart(sim, "a", requirepass="third")
+        assert valid(sim, "a", "first", "second", "third") == ["third"]
+
+
+def test_requirepass_applies_to_a_default_that_acl_save_has_written(tmp_path: Path) -> None:
+    (file := tmp_path / "users.acl").write_text(f"user {ADMIN}\n")
+    with Sim(nodes=1, aclfile=file) as sim:
+        assert sim.call("a", "ACL SAVE") == b"OK"
+        for password in ("first", "second", "second"):
+            restart(sim, "a", requirepass=password)
+            assert valid(sim, "a", "default first", "default second") == [f"default {password}"]
+            if password == "first":
+                assert admin(sim, "a", "ACL SAVE") == b"OK"
+
+
+def test_deleting_the_line_of_default_revokes_its_password_without_opening_the_node() -> None:
+    with with_record(1, user=(ADMIN, "default on >old ~* +@all")) as sim:
+        restart(sim, "a", user=(ADMIN,))
+        assert not valid(sim, "a", "old")
+        assert str(sim.call("a", "GET k")).startswith("NOAUTH")
+
+
+def test_what_acl_load_and_save_have_handled_is_not_applied_again(tmp_path: Path) -> None:
+    def write(users: tuple[str, ...]) -> None:
+        file.write_text("".join(f"user {user}\n" for user in users))
+
+    file = tmp_path / "users.acl"
+    write(OLD)
+    with with_record(aclfile=file) as sim:
+        write(NEW)
+        assert admin(sim, "a", "ACL LOAD") == admin(sim, "a", "ACL SETUSER app <new >newer") == b"OK"
+        for name in "ba":
+            restart(sim, name)
+            assert valid(sim, name) == ["app newer"]
+        assert admin(sim, "a", "ACL SAVE") == admin(sim, "a", "ACL SETUSER app <newer >old") == b"OK"
+        restart(sim, "a")
+        assert valid(sim, "a") == ["app old"]
+        write(NEW)  # the receipt of the first edit must not hide this one
+        restart(sim, "a")
+        assert valid(sim, "c") == ["app new"]
+
+
+def test_a_password_that_config_rewrite_has_saved_is_not_an_edit(tmp_path: Path) -> None:
+    (file := tmp_path / "respkv.toml").touch()
+    with with_record(1, user=(ADMIN,), file=file) as sim:
+        for command in ("CONFIG SET requirepass old", "CONFIG REWRITE", "ACL SETUSER default <old >new"):
+            assert admin(sim, "a", command) == b"OK"
+        restart(sim, "a", requirepass="old")
+        assert valid(sim, "a", "old", "new") == ["new"]
