@@ -27,7 +27,7 @@ class Node:
     def __init__(self, replicas: tuple[str, ...] = ("n1", "n2", "n3")) -> None:
         self.time = ManualTime()
         self.links = set(replicas) - {"n1"}
-        self.access = SimpleNamespace(known=True)
+        self.access = SimpleNamespace(known=True, is_unreadable=False)
         self.group: Any = None
         if "n1" in replicas:
             elections = SimpleNamespace(prevotes=None)
