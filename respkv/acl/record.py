@@ -30,6 +30,7 @@ _ENCODED_PERMISSIONS: Final = re.compile(rb" \+permissions:((?>(?:[0-9a-f]{2}){1
 _SELECTOR_START: Final = re.compile(rb' \((?=(?:"?[~%]\S* )*+(?:&\*|resetchannels) )')
 _COMMAND_RULE: Final = re.compile(rb"[+-][^@]")
 _USER_START: Final = re.compile(rb"^(?=user )", re.MULTILINE)
+_AS_DESCRIBED: Final = re.compile(rb"user \S* o(?:n|ff) (?:[^(\s]\S* )*?(?:&\* |resetchannels |\+permissions:)")
 
 
 def record_line(user: User) -> bytes:
@@ -46,7 +47,13 @@ def decoded(content: bytes) -> bytes:
 
 def entries(content: bytes) -> list[tuple[bytes, bytes]]:
     """Returns the name of each user in a record, and its text up to the next user."""
-    return [(entry.split(b" ")[1].rstrip(), entry) for entry in _USER_START.split(content)[1:]]
+    found: list[bytes] = []
+    for entry in _USER_START.split(content)[1:]:
+        if found and b"|" in found[-1] and not _AS_DESCRIBED.match(entry):  # the rest of a first argument
+            found[-1] += entry
+        else:
+            found.append(entry)
+    return [(entry.split(b" ")[1].rstrip(), entry) for entry in found]
 
 
 def repaired(content: bytes) -> tuple[bytes, list[bytes]]:
@@ -62,11 +69,11 @@ def repaired(content: bytes) -> tuple[bytes, list[bytes]]:
 
 
 def _repaired_line(text: bytes) -> bytes:
-    root, *selectors = _SELECTOR_START.split(text)
-    if not all(selector.endswith(b")") for selector in selectors):
+    name, _, rest = text.removeprefix(b"user ").partition(b" ")
+    root, *selectors = _SELECTOR_START.split(rest)
+    if not rest or not all(selector.endswith(b")") for selector in selectors):
         return text
-    keyword, name, *rules = root.split(b" ")
-    words = [keyword, name, *(rule for rule in _repaired_rules(rules) if not hides_rules(rule))]
+    words = [b"user", name, *(rule for rule in _repaired_rules(root.split(b" ")) if not hides_rules(rule))]
     for selector in selectors:
         rules = _repaired_rules(selector[:-1].split(b" "))
         words.append(b"(%b)" % b" ".join(each if each.startswith(b'"') else quoted_in_selector(each) for each in rules))

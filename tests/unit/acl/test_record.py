@@ -92,6 +92,8 @@ ENCODED = b"+permissions:" + b"resetchannels db=1 -@all +select|1\nuser other on
         (b"&* +@all -select +select|0 (1 -set", b"&* +@all -select +select|0 -set"),
         (b"&* +@all -select +select|0\n -set", b"&* +@all -select +select|0 -set"),
         (b"&* +@all -select +select|0\n# -set", b"&* +@all -select +select|0 -set"),
+        (b"&* -@all +select|3\nuser other on nopass ~* +@all +set", b"&* -@all +select|3 +set"),
+        (b"&* -@all +select|3\nuser default on nopass", b"&* -@all +select|3"),
         (b"resetchannels -@all +select| 1 nopass +@all", b"resetchannels -@all"),
         (b"resetchannels -@all +select|a\tb", b"resetchannels -@all"),
         (b"~* ~a resetchannels -@all", b"~* resetchannels -@all"),
