@@ -29,11 +29,8 @@ from urllib.parse import quote
 
 from respkv.admin.client import Address
 from respkv.config import ConfigError, load, options
-<<<<<<< Updated upstream
-from respkv.fileio.disk import make_directory
-=======
 from respkv.config.environment import is_foreign_password
->>>>>>> Stashed changes
+from respkv.fileio.disk import make_directory
 from respkv.system import launch
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.tunables import Tunables

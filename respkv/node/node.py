@@ -33,11 +33,7 @@ from respkv.fileio.disk import is_out_of_space
 from respkv.histogram import Histogram
 from respkv.log import set_level
 from respkv.net import tls
-<<<<<<< Updated upstream
-from respkv.node import deletion, engines, journal_sync, redis_files, standalone, startup
-=======
-from respkv.node import engines, journal_sync, peer_tls, redis_files, standalone, startup
->>>>>>> Stashed changes
+from respkv.node import deletion, engines, journal_sync, peer_tls, redis_files, standalone, startup
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, DataDirectory, Environment, NodeCore
 from respkv.node.credential_reload import CertificateReloader, SecretReloader
 from respkv.node.directory_watch import DirectoryWatch
