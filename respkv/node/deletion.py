@@ -9,7 +9,7 @@ from pathlib import Path
 
 from respkv.raft.journal import Journal
 from respkv.shard.replica.replica import Replica
-from respkv.storage.directory import LOCK_NAME
+from respkv.storage.opening import lock_file
 
 
 class FilesDeleted(Exception):
@@ -33,7 +33,7 @@ def check(journal: Journal, replicas: Iterable[Replica]) -> None:
             raise FilesDeleted(segment.path)
         for replica in replicas:
             if replica.store.shortage is None:  # a full disk may have kept the directory from being created
-                _stat(replica.store.path / LOCK_NAME)  # the directory itself stays if it is a mount point
+                _stat(lock_file(replica.store.path))  # the directory itself stays if it is a mount point
 
 
 def _stat(path: Path) -> os.stat_result:
