@@ -4,6 +4,7 @@
 | --------------------------------------------------- | ------------------------------------------------------------- |
 | `map`, `manifest`, `identity`, `recovery`           | its second copy is used (`respkv.fileio.checkedfile`)         |
 | `shards`, `users`, `archivers`, `owner`, `standby`  | it is rebuilt from other files, or from the peers             |
+| `configured-users`                                  | the next start finds no edits of the users, and rewrites it   |
 | `forked`, `refounded`                               | it counts as long as it exists; the operator may delete it    |
 """
 
@@ -17,7 +18,7 @@ from respkv.fileio.disk import Disk
 from respkv.fileio.finding import Finding
 from respkv.node.identity import manifest, stamps
 from respkv.raft import identity
-from respkv.server.auth import users_file
+from respkv.server.auth import baseline, users_file
 from respkv.shard.replica import shard_count
 
 
@@ -52,4 +53,4 @@ def _stored_twice(directory: Path) -> list[Path]:
 
 def _disposable(directory: Path) -> list[Path]:
     owners = [path for path in sorted(directory.glob(f"shard-*/{stamps.NAME}")) if not path.parent.suffix]
-    return [directory / "journal" / "archivers", directory / "journal" / "standby", *owners]
+    return [directory / "journal" / "archivers", directory / "journal" / "standby", directory / baseline.NAME, *owners]
