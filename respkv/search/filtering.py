@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from respkv.errors import KnownError
 from respkv.keyspace.suspension import Check
 from respkv.reply import RespError
 from respkv.search import loading
@@ -35,6 +36,7 @@ class Filter:
         try:
             return bool(self._expression.evaluate(properties, Budget(check)))
         except RespError as error:
-            if error.code != "ERR":  # a temporary condition
+            # A temporary condition or a limit says nothing about the document.
+            if error.code != "ERR" or KnownError.of(error) is KnownError.AGGREGATION_LIMIT:
                 raise
             return False

@@ -14,7 +14,7 @@ import random
 from array import array
 from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
-from itertools import compress, count, islice, repeat, takewhile
+from itertools import compress, count, filterfalse, islice, repeat, takewhile
 from typing import Any, Final
 
 import structlog
@@ -36,6 +36,7 @@ from respkv.search.contents import Contents, Indexable, is_staged
 from respkv.search.deferred import DeferredKeys
 from respkv.search.filtering import Filter
 from respkv.search.index import Entry, Index, NotIndexable
+from respkv.search.index.extraction import TooLarge
 from respkv.search.jobs import Compute, compute_inline
 from respkv.search.key_scan import KeyScan, Listing
 from respkv.search.parsed import LARGE_BYTES, ParsedDocuments
@@ -96,6 +97,7 @@ class Indexer:
         self._scanned: dict[bytes, int] = {}  # found by the scan, and not indexed yet
         self._in_progress: tuple[bytes, int] | None = None  # the key whose indexing is suspended, and its size
         self._unreadable: set[bytes] = set()  # keys with a corrupt record, or whose indexing has failed for now
+        self._too_large: set[bytes] = set()  # the `failures` that are due to a limit
         self._hashes = ContentHashes()
         self._slots = array("H")  # by document number
         self._due_ms = array("q")  # by document number: when it or one of its fields expires; 0 for never
@@ -233,7 +235,8 @@ class Indexer:
     @property
     def has_work(self) -> bool:
         is_idle = self.is_broken or self.is_loading
-        return not is_idle and (bool(self.pending or self.deferred.keys) or self.is_building or self.index.has_upkeep)
+        has_keys = bool(self.pending or self.deferred.keys) or self.is_building
+        return not is_idle and (has_keys or self.index.is_changing or self.index.has_upkeep)
 
     @property
     def is_busy(self) -> bool:
@@ -264,6 +267,7 @@ class Indexer:
 
     def advance(self, contents: Contents, check: Check) -> None:
         """Does a bounded amount of background work. Raises `Damaged` if the keys cannot be listed."""
+        self.index.finish_changes(check)
         self._index_some(self.pending, contents, check)
         self._build_further(contents, check)
         if self.deferred.keys:
@@ -347,13 +351,15 @@ class Indexer:
             if self._in_progress is work:
                 self._remove(key)
                 self.failures[key] = str(reason)
+                if isinstance(reason, TooLarge | RespError):  # the latter is a limit of a path or of the FILTER
+                    self._too_large.add(key)
         else:
             if self._in_progress is not work:
                 return
             if entry is None:
                 self._remove(key)
             else:
-                self.failures.pop(key, None)
+                self._forget_failure(key)
                 number = self.index.put(key, entry)
                 self._hashes.set(number, found_hash)
                 self._track(number, key, found.due_ms)
@@ -370,9 +376,13 @@ class Indexer:
             return None
         return self.index.analyze(content, check)
 
+    def _forget_failure(self, key: bytes) -> None:
+        if self.failures.pop(key, None) is not None:
+            self._too_large.discard(key)
+
     def _remove(self, key: bytes) -> None:
         self._parsed.discard(key)
-        self.failures.pop(key, None)
+        self._forget_failure(key)
         number = self.index.remove(key)
         if number is not None:
             self._hashes.set(number, UNKNOWN)
@@ -428,7 +438,7 @@ class Indexer:
         """Whether a read at the time `now_ms` can use the index as it is."""
         is_within_document = self._in_progress is not None and not self._is_hidden(self._in_progress[0])
         is_stale = self.pending or self.is_building or is_within_document or self._unreadable
-        return not is_stale and next(self._due_keys(now_ms), None) is None
+        return not is_stale and not self.index.is_changing and next(self._due_keys(now_ms), None) is None
 
     def catch_up(self, db: Db, check: Check, before_parsing: Callable[[int], None]) -> None:
         """Makes the index equal to what `db` holds, including the changes of its open write transaction.
@@ -457,6 +467,7 @@ class Indexer:
     def _finish_build(self, contents: Contents, check: Check) -> None:
         self.is_loading = False
         self._abandon_document()
+        self.index.finish_changes(check)
         while self.is_building:
             self._build_further(contents, check)
             check()
@@ -511,6 +522,14 @@ class Indexer:
         self.pending.clear()
         self.deferred.keys.clear()
         self.pending_bytes = 0
+
+    def require_complete(self) -> None:
+        """Raises RespError if a result could lack a document that Redis would index."""
+        for key in filterfalse(self._is_hidden, self._too_large):
+            raise errors.generic(
+                f"index {printable(self.definition.name)} cannot hold `{errors.quoted(key)}`: {self.failures[key]};"
+                " results would be incomplete, so shorten, rename or delete that key"
+            )
 
     def require_intact(self) -> None:
         if self.is_broken:

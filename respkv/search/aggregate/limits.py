@@ -45,7 +45,7 @@ CURSOR_LIMITS: Final = Limits(rows=200_000, values=1_000_000, size_bytes=64 << 2
 
 
 def exceeded(limit: str, remedy: str) -> RespError:
-    return errors.generic(f"The aggregation exceeds the limit of {limit}; {remedy}")
+    return errors.KnownError.AGGREGATION_LIMIT.error(limit, remedy)
 
 
 class Budget:

@@ -86,8 +86,8 @@ class Index:
         self._columns = [self._present, *(each for index in self._indexes for each in index.columns)]
         self._column_bytes = sum(each.items.itemsize for each in self._columns)
         self._capacity = 0  # every column has at least this many items
-        self._unposted = dict.fromkeys(self._texts)  # those that may have waiting texts
-        self._overdue: dict[TextIndex, None] = {}  # those that may have many
+        self._unposted: dict[FieldIndex, None] = dict.fromkeys(self._texts)  # those that may have waiting texts
+        self._overdue = {index: None for index in self._indexes if index.is_overdue}
 
     def extended(self, definition: Definition) -> Index:
         """An index that shares these documents, but in which they lack the further fields of `definition`.
@@ -119,8 +119,10 @@ class Index:
         return own_bytes + sum(index.memory_bytes for index in self._indexes)
 
     def counts(self) -> Counts:
+        """The size, which may lack a large document while `is_changing`."""
         for text in self._texts:
-            text.post_waiting()
+            if not text.needs_steps:
+                text.post_waiting()
         return Counts(
             terms=sum(index.terms for index in self._texts),
             records=sum(getattr(index, "records", 0) for index in self._fields.values()),
@@ -146,12 +148,12 @@ class Index:
                 found = [content[index.field.identifier]] if path is None else path.values(content, check)
                 if found:
                     analyzed = entry[at] = index.analyze(found, check)
-                    values += len(analyzed[1])
+                    values += 0 if type(index) is TextIndex else len(analyzed[1])
                     check_count(values)
                     if type(found[0]) in (bool, NoneType, list) and isinstance(index, _WITH_JSON_COLUMN):
                         entry[at] = Coerced(analyzed)
             except NotIndexable as error:
-                raise NotIndexable(f"{error} (field `{printable(index.field.name)}`)") from None
+                raise type(error)(f"{error} (field `{printable(index.field.name)}`)") from None
         return entry
 
     def put(self, key: bytes, entry: Entry) -> int:
@@ -197,13 +199,21 @@ class Index:
             index.coerced.discard(number)
         if type(index) is TextIndex:
             self._unposted[index] = None
-            if index.has_many_waiting:
-                self._overdue[index] = None
+        if index.is_overdue:
+            self._overdue[index] = None
 
     def after_change(self, check: Check) -> None:
         """Does the work that `put` or `remove` has left, in steps. Otherwise the next change does it in one."""
         check()
+        self.finish_changes(check)
+
+    def finish_changes(self, check: Check) -> None:
+        """Continues an `after_change` that is suspended or was abandoned. Queries need that if `is_changing`."""
         _post_waiting(self._overdue, check)
+
+    @property
+    def is_changing(self) -> bool:
+        return bool(self._overdue)
 
     @property
     def has_upkeep(self) -> bool:
@@ -353,7 +363,9 @@ class Index:
         return find_field(self._fields, name, TagIndex).postings.values_of(among, check)
 
 
-def _post_waiting(texts: dict[TextIndex, None], check: Check) -> None:
-    while texts:
-        texts.popitem()[0].post_waiting()
+def _post_waiting(indexes: dict[FieldIndex, None], check: Check) -> None:
+    while indexes:
+        index = next(iter(indexes))
+        index.post_waiting(check)
+        indexes.pop(index, None)  # only now, because the caller may be abandoned or overtaken at a check
         check()

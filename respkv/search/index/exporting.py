@@ -40,6 +40,9 @@ class _Documents(msgspec.Struct, array_like=True):
 def export(keys: Dictionary, present: Column, fields: list[FieldIndex], check: Check) -> Iterator[bytes]:
     start, end, count = 0, keys.end, PART_DOCUMENTS_MAX
     while start < end:
+        for each in fields:
+            if each.is_overdue:  # exporting the field would do that work in one step
+                each.post_waiting(check)
         numbers = to_array(keys.numbers & BitMap(range(start, start + count)))
         start += count
         if len(numbers):

@@ -7,11 +7,12 @@ from typing import Any, Final
 
 from respkv.keyspace.suspension import Check, map_in_chunks
 
-VALUES_MAX: Final = 20_000
-"""The most tags, numbers, strings and distinct terms that one document may have, in all of its fields."""
-STRINGS_BYTES_MAX: Final = 2 << 20
+# The limits bound the parts of indexing a document that cannot be suspended.
+VALUES_MAX: Final = 100_000
+"""The most tags, numbers, positions and vectors that one document may have, and the most strings in one field."""
+STRINGS_BYTES_MAX: Final = 8 << 20
 """The most bytes that one document may have in one TAG or TEXT field."""
-VECTORS_MAX: Final = 1000
+VECTORS_MAX: Final = 10_000
 """The most vectors that one document may have in one field."""
 
 _JSON_TYPES: Final[dict[type, str]] = {
@@ -28,9 +29,13 @@ class NotIndexable(Exception):
     """A document cannot be indexed, and is left out of the index. The only argument is the reason."""
 
 
+class TooLarge(NotIndexable):
+    """A document exceeds a limit that Redis lacks, so a result without it would be incomplete."""
+
+
 def check_count(count: int) -> None:
     if count > VALUES_MAX:
-        raise NotIndexable(f"the document has more than {VALUES_MAX} values or distinct terms")
+        raise TooLarge(f"the document has more than {VALUES_MAX} values")
 
 
 def scalars(found: list[Any]) -> list[Any]:
@@ -55,7 +60,7 @@ def strings(found: list[Any], *, accepts_booleans: bool) -> list[bytes]:
             raise NotIndexable(f"Invalid JSON type: expected a string, but found {_JSON_TYPES[type(value)]}")
         size += len(value)
         if size > STRINGS_BYTES_MAX:
-            raise NotIndexable(f"the field is longer than {STRINGS_BYTES_MAX} bytes")
+            raise TooLarge(f"the field is longer than {STRINGS_BYTES_MAX} bytes")
         texts.append(value)
     return texts
 
@@ -85,7 +90,7 @@ def vectors(found: list[Any]) -> list[Any]:
     if len(found) == 1 and type(found[0]) is list and found[0] and type(found[0][0]) is list:
         found = found[0]
     if len(found) > VECTORS_MAX:
-        raise NotIndexable(f"the field has more than {VECTORS_MAX} vectors")
+        raise TooLarge(f"the field has more than {VECTORS_MAX} vectors")
     present = [value for value in found if value is not None]
     for value in present:
         if type(value) not in (bytes, list):

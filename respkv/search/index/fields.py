@@ -5,17 +5,18 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
-from typing import Any, Final
+from itertools import islice
+from typing import Any, Final, TypeVar
 
 import msgspec
 from pyroaring import BitMap
 
-from respkv.keyspace.suspension import Check
+from respkv.keyspace.suspension import Check, in_chunks
 from respkv.search.arrays import Array, np
 from respkv.search.index import extraction
 from respkv.search.index.column import Column
 from respkv.search.index.extraction import NotIndexable, encode, fold
-from respkv.search.index.postings import Postings, size_of, unite
+from respkv.search.index.postings import Postings, no_check, size_of, unite
 from respkv.search.index.vectors import open_vectors
 from respkv.search.jobs import Compute
 from respkv.search.query.tree import Affix
@@ -26,7 +27,17 @@ Analyzed = tuple[Any, Collection[Any]]
 
 NOTHING: Final[Analyzed] = (None, ())
 
+STEP_VALUES: Final = 4000
+"""The most tags or terms that one step adds or removes."""
+
+_Item = TypeVar("_Item")
 _Strings = bytes | tuple[bytes, ...]
+
+
+def in_steps(items: Iterable[_Item], size: int = STEP_VALUES) -> Iterator[list[_Item]]:
+    rest = iter(items)
+    while chunk := list(islice(rest, size)):
+        yield chunk
 
 
 class Coerced(tuple[Any, Collection[Any]]):
@@ -53,6 +64,7 @@ class FieldIndex(ABC):
         self.coerced = BitMap()
         self.columns: list[Column] = []
         self._object_bytes = 0  # of the objects that only the columns hold
+        self._steps: Iterator[bool] | None = None  # the rest of a change; yields whether the step was a full one
 
     @property
     @abstractmethod
@@ -66,6 +78,19 @@ class FieldIndex(ABC):
     @abstractmethod
     def put(self, number: int, analyzed: Analyzed) -> None:
         """Replaces what a document has in this field. `NOTHING` removes the document."""
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether `put` has left so much work that `post_waiting` should do it before the next change."""
+        return self._steps is not None
+
+    def post_waiting(self, check: Check = no_check) -> None:
+        """Does the work that `put` has left, in steps. Call it before the postings are read."""
+        while self._steps is not None:
+            if any(self._steps):
+                check()  # another caller may continue meanwhile
+            else:
+                self._steps = None
 
     def release(self) -> Iterator[None]:
         for column in self.columns:
@@ -123,7 +148,10 @@ class TagIndex(FieldIndex):
         return distinct
 
     def put(self, number: int, analyzed: Analyzed) -> None:
+        if self._steps is not None:
+            self.post_waiting()
         strings, tags = analyzed
+        previous_tags: Collection[bytes] = ()
         if number >= len(self._strings.items):
             self.sort_values.reserve(len(self._strings.reserve(number + 1)))
         column = self._strings.items
@@ -131,7 +159,6 @@ class TagIndex(FieldIndex):
             return
         if previous is not None:
             previous_tags = self._tags_of(previous)
-            self.postings.remove(previous_tags, number)
             self._object_bytes -= self._own_bytes(previous, previous_tags)
         if strings in tags:
             # The usual string is its own only tag. Columns and postings then share one object for all documents.
@@ -143,7 +170,18 @@ class TagIndex(FieldIndex):
             self._object_bytes += self._own_bytes(strings, tags)
             sort_value = self._sort_value(strings)
         column[number], self.sort_values.items[number] = strings, sort_value
+        if len(previous_tags) + len(tags) > STEP_VALUES:
+            self._steps = self._post(number, previous_tags, tags)
+            return
+        if previous_tags:
+            self.postings.remove(previous_tags, number)
         self.postings.add(tags, number)
+
+    def _post(self, number: int, previous_tags: Collection[bytes], tags: Collection[bytes]) -> Iterator[bool]:
+        for change, changed in ((self.postings.remove, previous_tags), (self.postings.add, tags)):
+            for chunk in in_steps(changed):
+                change(chunk, number)
+                yield len(chunk) == STEP_VALUES
 
     def _sort_value(self, strings: _Strings | None) -> bytes | None:
         first = strings[0] if isinstance(strings, tuple) else strings
@@ -174,17 +212,19 @@ class TagIndex(FieldIndex):
         for strings, (first, *others) in equals.items():
             if strings is not None:
                 self.put(first, (strings, tags := self._tags_of(strings)))
+                self.post_waiting(check)
                 if others:
-                    self._copy(first, others, tags)
+                    self._copy(first, others, tags, check)
             check()
 
-    def _copy(self, source: int, numbers: list[int], tags: set[bytes]) -> None:
+    def _copy(self, source: int, numbers: list[int], tags: set[bytes], check: Check) -> None:
         """Gives new documents the strings of `source`, which has `tags`."""
         for column in self.columns:
             column.items[numbers] = column.items[source : source + 1]
         self._object_bytes += len(numbers) * self._own_bytes(self._strings.items[source], tags)
-        for tag in tags:
-            self.postings.add_each([tag] * len(numbers), numbers)
+        for chunk in in_chunks(tags, check):
+            for tag in chunk:
+                self.postings.add_each([tag] * len(numbers), numbers)
 
     def matching(self, values: tuple[str | Affix, ...], check: Check) -> BitMap:
         postings = []

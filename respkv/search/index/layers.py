@@ -126,7 +126,9 @@ class Layers:
             self._push(self._merged([oldest]))
         while self.bitmap_bytes > _BITMAP_RECORD_BYTES * self.records:  # they still hold removed documents
             self._drop_bitmap(next(iter(self._bitmaps)))
-        return list(set(removed[having[removed] == 0].tolist()))
+        unused = removed[having[removed] == 0]  # in ascending order, with repetitions
+        distinct: list[int] = unused[np.diff(unused, prepend=-1) != 0].tolist()
+        return distinct
 
     def _layer_of(self, numbers: Array) -> _Layer:
         codes, sizes = self.concatenated(numbers)

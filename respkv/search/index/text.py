@@ -24,10 +24,10 @@ from respkv.search.index import extraction
 from respkv.search.index.column import Column
 from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.extraction import encode, fold
-from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex
+from respkv.search.index.fields import NOTHING, STEP_VALUES, Analyzed, FieldIndex, in_steps
 from respkv.search.index.language import Language
 from respkv.search.index.layers import CODE, Layers, Lookup
-from respkv.search.index.postings import Postings, size_of
+from respkv.search.index.postings import Postings, no_check, size_of
 from respkv.search.schema import TextField
 
 # Terms are in lower case and have no control characters, so these cannot be confused with one.
@@ -108,14 +108,13 @@ class TextIndex(FieldIndex):
             terms += [EMPTY] if field.index_empty and not text else self._language.terms(text, check)
         distinct = set(terms[:_TERMS_TOGETHER])
         for start in range(_TERMS_TOGETHER, len(terms), _TERMS_TOGETHER):
-            extraction.check_count(len(distinct) - 1)
             check()
             distinct.update(terms[start : start + _TERMS_TOGETHER])
         distinct.discard(_BETWEEN_STRINGS)
         return (terms, sort_value), distinct
 
     def put(self, number: int, analyzed: Analyzed) -> None:
-        if self.has_many_waiting:
+        if self.is_overdue:
             self.post_waiting()
         (terms, sort_value), distinct = self._no_text if analyzed is NOTHING else analyzed
         previous = self.sort_values.replace(number, sort_value)
@@ -128,31 +127,48 @@ class TextIndex(FieldIndex):
         self._waiting_bytes += _TEXT_BYTES + text_bytes + previous_bytes
 
     @property
-    def has_many_waiting(self) -> bool:
+    def is_overdue(self) -> bool:
         """Only a small part may wait, because `memory_bytes` follows the dictionary, which `post_waiting` updates."""
-        return self._waiting_bytes > min(
+        return self._steps is not None or self._waiting_bytes > min(
             _WAITING_BYTES_MAX, _WAITING_BYTES_MIN + self._object_bytes // _WAITING_DIVISOR
         )
 
-    def post_waiting(self) -> None:
-        """Adds the waiting texts to the postings. Call it before `layers`, the lengths or the terms are read."""
-        if self._waiting:
-            numbers = sorted(self._waiting)
-            texts = [self._waiting[number] for number in numbers]
-            self._waiting, self._waiting_bytes = {}, 0
-            distinct: defaultdict[bytes, int] = defaultdict(count().__next__)
-            positions = np.fromiter(map(distinct.__getitem__, chain.from_iterable(texts)), np.intp)
-            self._replace(np.array(numbers), self._assign_codes(distinct)[positions], np.array(list(map(len, texts))))
+    @property
+    def needs_steps(self) -> bool:
+        """Whether `post_waiting` may take too long to run without a check."""
+        return self._steps is not None or self._waiting_bytes > 2 * _WAITING_BYTES_MAX
 
-    def _replace(self, numbers: Array, codes: Array, sizes: Array) -> None:
+    def post_waiting(self, check: Check = no_check) -> None:
+        """Adds the waiting texts to the postings. Call it before `layers`, the lengths or the terms are read."""
+        while self._steps is not None or self._waiting:
+            if self._steps is None:
+                self._steps, self._waiting, self._waiting_bytes = self._post(self._waiting), {}, 0
+            super().post_waiting(check)
+
+    def _post(self, waiting: dict[int, list[bytes]]) -> Iterator[bool]:
+        numbers = sorted(waiting)
+        texts = [waiting[number] for number in numbers]
+        distinct: defaultdict[bytes, int] = defaultdict(count().__next__)
+        positions, codes = [np.empty(0, CODE)], [np.empty(0, CODE)]
+        for chunk in in_steps(chain.from_iterable(texts), _TERMS_TOGETHER):
+            positions.append(np.fromiter(map(distinct.__getitem__, chunk), CODE))
+            yield len(chunk) == _TERMS_TOGETHER
+        for chunk in in_steps(distinct):
+            codes.append(self._assign_codes(chunk))
+            yield len(chunk) == STEP_VALUES
+        sequences = np.concatenate(codes)[np.concatenate(positions)]
+        yield from self._replace(np.array(numbers), sequences, np.array(list(map(len, texts))))
+
+    def _replace(self, numbers: Array, codes: Array, sizes: Array) -> Iterator[bool]:
         lengths = sizes
         for marker in self.codes_of([_BETWEEN_STRINGS]):
             owners = sizes.cumsum().searchsorted(np.flatnonzero(codes == marker), "right")
             lengths = sizes - np.bincount(owners, minlength=len(sizes))
         self.length += int(lengths.sum()) - int(self.lengths.reserve(numbers[-1] + 1)[numbers].sum())
         self.lengths.items[numbers] = lengths
-        unused = [self._terms.remove(code) for code in self.layers.replace(numbers, codes, sizes)]
-        self._inflections.remove(self._with_stems(unused), 0)
+        for unused in in_steps(self.layers.replace(numbers, codes, sizes)):
+            yield len(unused) == STEP_VALUES
+            self._inflections.remove(self._with_stems(map(self._terms.remove, unused)), 0)
 
     def _assign_codes(self, terms: Iterable[bytes]) -> Array:
         """The codes of distinct terms. New ones are added to the dictionary."""
@@ -201,7 +217,8 @@ class TextIndex(FieldIndex):
         self.post_waiting()
         codes = np.concatenate([np.empty(0, CODE), *map(self._assign_codes, in_chunks(exported.terms, check))])
         sizes, text_bytes = np.frombuffer(exported.sizes, CODE), np.frombuffer(exported.text_bytes, CODE)
-        self._replace(numbers, codes[np.frombuffer(exported.positions, CODE)], sizes.astype(np.intp))
+        self._steps = self._replace(numbers, codes[np.frombuffer(exported.positions, CODE)], sizes.astype(np.intp))
+        self.post_waiting(check)
         self._text_bytes.set_each(numbers, text_bytes)
         self._object_bytes += int(text_bytes.sum())
         self.sort_values.set_each(numbers, exported.sort_values)

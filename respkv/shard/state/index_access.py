@@ -91,7 +91,7 @@ class IndexAccess:
         indexer = self._indexer(db, definition)
         if _is_far_from_built(indexer, db):
             return Status(indexer.index, len(indexer.index), indexer.progress, *_failures(indexer))
-        with self.open(db, definition) as view:
+        with self._open(indexer, db, None) as view:
             return Status(view.index, len(view.visible), 1.0, *_failures(indexer))
 
     @contextmanager
@@ -103,13 +103,19 @@ class IndexAccess:
         A command that is not retried can raise `unbuilt_keys_max`, the size of a build that it finishes itself.
 
         Raises:
-            RespError: the index is being built, or has failed.
+            RespError: the index is being built, has failed, or lacks a document that is too large.
             ReadNeedsLog: a read must be repeated later, or through the Raft log.
         """
         indexer = self._indexer(db, definition)
-        indexer.require_intact()
         if _is_far_from_built(indexer, db) and indexer.unbuilt_keys > unbuilt_keys_max:
             raise errors.index_building(printable(definition.name), indexer.progress)
+        with self._open(indexer, db, timeout_ms) as view:
+            indexer.require_complete()
+            yield view
+
+    @contextmanager
+    def _open(self, indexer: Indexer, db: Db, timeout_ms: int | None) -> Iterator[View]:
+        indexer.require_intact()
         try:
             if self._background is None:
                 yield from self._use(indexer, db, timeout_ms)

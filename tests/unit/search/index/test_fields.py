@@ -124,13 +124,12 @@ def test_sorting_many_ties_finds_the_lowest_keys(field: str) -> None:
         ("TAG", 1, "expected a string, but found a number"),
         ("TAG", {}, "expected a string, but found an object"),
         ("TEXT", False, "expected a string, but found a boolean"),
-        ("NUMERIC", [0] * (VALUES_MAX + 1), "more than 20000 values"),
-        ("TAG", b"," * VALUES_MAX, "more than 20000 values"),
-        ("TEXT", " ".join(map(str, range(VALUES_MAX + 1))), "more than 20000 values"),
-        ("TEXT", b"x" * (STRINGS_BYTES_MAX + 1), "longer than 2097152 bytes"),
+        ("NUMERIC", [0] * (VALUES_MAX + 1), "more than 100000 values"),
+        ("TAG", b"," * VALUES_MAX, "more than 100000 values"),
+        ("TEXT", b"x" * (STRINGS_BYTES_MAX + 1), "longer than 8388608 bytes"),
         ("VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2", "x", "expected an array, but found a string"),
         ("VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2", [1, 2], "expected an array of 1 numbers"),
-        ("VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2", [[1]] * (VECTORS_MAX + 1), "more than 1000 vectors"),
+        ("VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2", [[1]] * (VECTORS_MAX + 1), "more than 10000 vectors"),
     ],
     ids=lambda value: str(value)[:12],
 )
@@ -144,7 +143,7 @@ def test_a_document_with_a_bad_value_is_not_indexable(field: str, value: Any, re
 def test_the_limit_on_values_covers_all_fields() -> None:
     index, half = new_index("ON JSON SCHEMA $.a NUMERIC $.b NUMERIC"), list(range(VALUES_MAX // 2))
     index.analyze({"a": half, "b": half}, no_check)
-    with pytest.raises(NotIndexable, match="more than 20000 values"):
+    with pytest.raises(NotIndexable, match="more than 100000 values"):
         index.analyze({"a": half, "b": [*half, -1]}, no_check)
 
 
