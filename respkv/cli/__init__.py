@@ -25,7 +25,6 @@ from respkv.system import stdio
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the command line (without the program's name) and returns the exit status."""
     stdio.open_missing()
-    stdio.keep_names_intact()
     words = sys.argv[1:] if argv is None else argv
     try:
         flags = (redis_flags(words[1:]) or server.plain_flags(words[1:])) if words[:1] == ["server"] else None

@@ -1,4 +1,4 @@
-"""Ensures that standard input, output and error are usable.
+"""Ensures that standard input, output and error are open.
 
 A shell (`<&-`) or a supervisor can start a program without them. The next file to be opened would then take the missing
 descriptor: a log file could become standard output, or an event loop descriptor standard error.
@@ -6,18 +6,11 @@ descriptor: a log file could become standard output, or an event loop descriptor
 
 from __future__ import annotations
 
-import io
 import os
 import sys
 from typing import Final
 
 _STREAMS: Final = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
-
-
-def keep_names_intact() -> None:
-    """Prints a file name that is not UTF-8 as its original bytes. Most locales would raise an error."""
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="surrogateescape")
 
 
 def open_missing() -> None:
