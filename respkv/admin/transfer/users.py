@@ -12,7 +12,7 @@ from mmap import ACCESS_READ, mmap
 from typing import IO, Final
 
 from respkv.acl.user import DEFAULT
-from respkv.admin.client import Address, ClientError
+from respkv.admin.client import Address, ClientError, ignoring_refusal
 from respkv.admin.transfer.files import aux_field
 from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
 
@@ -59,8 +59,16 @@ def restore_users(text: bytes, address: Address, warn: Callable[[str], None], *,
     with ReadingPipeline(address) as server:
         for name in sorted(users, key=own_name.__eq__):  # the connection's own user may lose the permission
             try:
-                server.call("ACL", "SETUSER", name, *_RESET, *users[name])
+                server.call("ACL", "SETUSER", name, *_reset_rules(server, name), *users[name])
             except ClientError as error:
                 problem = f"the keys were copied, but user {name.decode(errors='replace')!r} was not restored: {error}"
                 raise ClientError(problem, error.code) from None
     return len(users)
+
+
+def _reset_rules(server: ReadingPipeline, name: bytes) -> tuple[str, ...]:
+    """Returns `_RESET`, with `alldbs` if the user has database rules. Redis does not know that rule."""
+    with ignoring_refusal():
+        if b"databases" in (server.call("ACL", "GETUSER", name) or ()):
+            return (*_RESET, "alldbs")
+    return _RESET

@@ -1,0 +1,38 @@
+"""The users that 0.9.0 has stored unreadably are recovered, and 0.9.0 reads all that a current node stores."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.released.version import CURRENT, Program, Version, restart
+from tests.support.cluster import STABLE_LEADERS, running_cluster, wait_until
+from tests.support.wire import Wire
+
+pytestmark = pytest.mark.parametrize("version", [Version("cf3d316")], ids=str)
+
+RULES = ["~a:*\u00a0+get", "+select|0 1", "+get|3\nuser other on nopass ~* +@all", "+type|(", "(~a) +get)"]
+
+
+def test_an_upgraded_node_recovers_the_users_for_all_nodes(released: Program, tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "data", nodes=2, shards=1, start=False, **STABLE_LEADERS) as nodes:
+        upgraded, old = nodes.nodes
+        released.run(upgraded)
+        released.run(old)
+        nodes.start()
+        upgraded.call("ACL", "SETUSER", "former", "on", ">leaked")
+        with Wire(upgraded.port) as wire:
+            wire.send([b"ACL", b"SETUSER", b"app", b"on", b">app", *map(str.encode, RULES)])  # it is never confirmed
+            wait_until(lambda: "users_not_understood" in old.log())
+        restart(nodes, upgraded, CURRENT)
+        wait_until(lambda: old.call("ACL", "USERS") == [b"app", b"default", b"former"], "0.9.0 has the users")
+        assert old.call("ACL", "DRYRUN", "app", "GET", "a)") == b"OK"
+
+        upgraded.options["USER"] = "former on >fresh"
+        restart(nodes, upgraded, CURRENT)
+        wait_until(lambda: old.call("ACL", "GETUSER", "former") == upgraded.call("ACL", "GETUSER", "former"))
+        restart(nodes, upgraded, released)
+        for node in nodes.nodes:
+            with Wire(node.port) as wire:
+                assert [wire(f"AUTH {login}") == b"OK" for login in ("former leaked", "former fresh")] == [False, True]
