@@ -255,7 +255,7 @@ def start_respkv_cluster(
         subprocess.run(command, cwd=code, env=environment({}), stdout=subprocess.DEVNULL, check=True)
     if tls:
         _configure_tls_ports(files, first + TLS_PORT_OFFSET)
-        options |= Authority(directory).node_options() | {"TLS_AUTH_CLIENTS": "no"}
+        options |= Authority(directory).node_options() | {"TLS_AUTH_CLIENTS": "no", "TLS_CLUSTER": "no"}  # as in Redis
     if delay_ms:
         for file in files:
             file.write_text(f'bind = "{HOST}"\n' + file.read_text().replace(f'"{HOST}"', f'"{DELAYED_HOST}"'))

@@ -225,9 +225,10 @@ def test_a_port_can_be_tls_only(tmp_path: Path, authority: Authority, in_cluster
     files = {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key), "TLS_AUTH_CLIENTS": "no"}
     with running_cluster(tmp_path, nodes=1, shards=1, start=False, **files) as cluster:
         node = cluster.nodes[0]
-        node.options |= {"TLS_PORT": str(node.port)}
-        if in_cluster_view:
-            node.options |= {"TLS_CLUSTER_PORT": str(node.cluster_port)}
+        node.options["TLS_CLUSTER"] = "no"  # it has no CA
+        node.options |= (
+            {"TLS_CLUSTER_PORT": str(node.cluster_port)} if in_cluster_view else {"TLS_PORT": str(node.port)}
+        )
         node.start()
         wait_until(secure(node, authority, None, port_shift=0).ping, "it answers over TLS")
         status = subprocess.run(
@@ -236,8 +237,9 @@ def test_a_port_can_be_tls_only(tmp_path: Path, authority: Authority, in_cluster
         )  # fmt: skip
         assert status.returncode == 0, status
         assert "leader" in status.stdout
-        with pytest.raises(ClientError), Client(Address(HOST, node.port), 5.0) as plain:
-            plain.call("PING")
+        for port in (node.port, node.cluster_port):
+            with pytest.raises(ClientError), Client(Address(HOST, port), 5.0) as plain:
+                plain.call("PING")
 
 
 def test_a_node_without_its_certificate_does_not_start(tmp_path: Path) -> None:

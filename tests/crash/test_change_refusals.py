@@ -83,7 +83,7 @@ def replace_two_nodes_at_once(trial: MembershipTrial, new: NodeProcess) -> NodeP
 
 def test_the_secret_rotates_under_load_without_a_lost_link_or_a_failed_command(tmp_path: Path) -> None:
     with running_cluster(tmp_path, start=False, tunables=Tunables(**STABLE_LINKS)) as cluster:
-        old, new = cluster.secret, "the new secret"
+        old, new = cluster.secret, "a7" * 32
         for node in cluster.nodes:
             config = node.directory / "respkv.toml"
             config.write_text(config.read_text().replace(f'secret = "{old}"', 'secret-file = "secret"'))

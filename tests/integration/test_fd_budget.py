@@ -137,6 +137,7 @@ class Ports:
             "TLS_PORT": str(self.tls),
             "TLS_CERT_FILE": str(directory / "node.pem"),
             "TLS_AUTH_CLIENTS": "no",
+            "TLS_CLUSTER": "no",
         }
 
     def connect_tls(self, port: int) -> socket.socket:

@@ -64,6 +64,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     directory = tmp_path_factory.mktemp("secured")
     authority = Authority(directory)
     options = authority.node_options("node", "localhost")  # it does not list the nodes' address, 127.0.0.1
+    options["TLS_CLUSTER"] = "optional"  # a node without TLS files joins
     with stable_cluster(directory / "data", start=False, USER=USERS, **options) as cluster:
         found = Secured(cluster, authority, authority.tool_flags(), free_ports(1))
         cluster.nodes[0].options["METRICS_PORT"] = str(found.metrics_port)

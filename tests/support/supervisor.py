@@ -23,7 +23,7 @@ from tests.support.cluster import (
 )
 
 PASSWORD = "secret"
-OPTIONS = SMALL_FILES | STABLE_LEADERS | {"REQUIREPASS": PASSWORD, "CLUSTER_SECRET": "cluster", "MAXMEMORY": "1gb"}
+OPTIONS = SMALL_FILES | STABLE_LEADERS | {"REQUIREPASS": PASSWORD, "CLUSTER_SECRET": "5f" * 16, "MAXMEMORY": "1gb"}
 TUNABLES = Tunables(supervisor_stop_s=STOP_S - 5)  # so that it does not kill a stalled node
 SUPERVISOR = [sys.executable, "-m", "respkv", "cluster"]
 Start = Callable[..., subprocess.Popen[bytes]]
