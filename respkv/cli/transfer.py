@@ -165,7 +165,7 @@ def run_import(
         unsupported = Unsupported(print_error, skips=skips_unsupported)
         on_incomplete = warn if allows_incomplete else refuse_incomplete
         job = Import(target, unsupported, replaces, keeps_existing, only_database, tally, tunables, on_incomplete)
-        with failing_on_eviction(target[0], warn=warn), reporting_incomplete(tally, remedy):
+        with failing_on_eviction(target[0]), reporting_incomplete(tally, remedy):
             if address is None:
                 _import_file(Path(source) if source else None, job, with_users=with_users)
             else:
@@ -203,7 +203,7 @@ def _import_file(path: Path | None, job: Import, *, with_users: bool) -> None:
         job.report()
     if with_users and stored is not None:
         # Users come last, because they may change the credentials of --url.
-        count = restore_users(stored, job.target[0], warn, keeps_existing=job.keeps_existing)
+        count = restore_users(stored, job.target[0], keeps_existing=job.keeps_existing)
         print(f"{counted(count, 'user')} restored")
     elif stored is not None:
         print_error("the file has ACL users, which were not restored; --users restores them")

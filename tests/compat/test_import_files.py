@@ -252,8 +252,7 @@ def test_restoring_users_does_not_remove_the_password_of_the_target(tmp_path: Pa
         old.client().execute_command("ACL SETUSER saver on >pw %R~* +backup +info +cluster|nodes +acl|list")
         cli("export", tmp_path / "backup.rdb", "--url", f"redis://saver:pw@127.0.0.1:{old.port}", "--users")
         output = cli("import", tmp_path / "backup.rdb", "--url", new.url, "--users")
-        assert "'default' was not restored" in output
-        assert "1 user restored" in output
+        assert "2 users restored" in output
         assert new.client().acl_users() == ["default", "saver"]
         assert "nopass" not in new.client().acl_getuser("default")["flags"]
         anonymous = f"127.0.0.1:{new.port}"

@@ -216,10 +216,12 @@ def test_a_denied_deletion_of_a_library_stops_the_import(port: int, target: Wire
             following.advance()
 
 
-def test_an_import_names_the_checks_that_its_user_may_not_make(target: Wire, run: Run, file: Path) -> None:
+def test_an_import_that_cannot_check_for_evictions_does_not_begin(target: Wire, run: Run, file: Path) -> None:
     target("ACL SETUSER limited reset on >secret ~* +@all -info -exists")
-    output = run(file, SKIP, login="limited:secret@")
-    assert all(text in output for text in ("is a standby, because `EXISTS", "has evicted keys, because INFO fails"))
+    assert "the user there needs +info" in run(file, SKIP, login="limited:secret@", status=1)
+    assert target("DBSIZE") == 0
+    target("ACL SETUSER limited +info")
+    assert "is a standby, because `EXISTS" in run(file, SKIP, login="limited:secret@")
 
 
 def test_a_standby_is_refused(target: Wire, run: Run, file: Path) -> None:

@@ -319,11 +319,21 @@ def test_keys_beyond_the_limits_are_unsupported(client: redis.Redis, run: Import
     assert (status, output.count("skipping 1 key"), client.keys()) == (0, 3, [b"a"])
 
 
+def test_an_open_default_user_gets_its_permissions_but_keeps_its_password(tmp_path: Path) -> None:
+    with respkv(tmp_path) as port, Wire(port) as wire:
+        wire("ACL SETUSER default resetpass >secret")
+        assert restore_users(b"user default on nopass ~app:* +@all\n", Address(HOST, port, "secret")) == 1
+        with Wire(port) as anonymous:
+            assert str(anonymous("GET app:1")).startswith("NOAUTH")
+        wire("AUTH secret")
+        assert (wire("GET app:1"), str(wire("GET other"))[:6]) == (None, "NOPERM")
+
+
 def test_keeping_existing_users_still_closes_an_open_target(tmp_path: Path) -> None:
     backup = b"user default off\nuser admin on >secret ~* &* +@all\n"
     with respkv(tmp_path) as port:
-        assert restore_users(backup, Address(HOST, port), pytest.fail, keeps_existing=True) == 2
+        assert restore_users(backup, Address(HOST, port), keeps_existing=True) == 2
         with Wire(port) as wire:
             assert str(wire("SET key value")).startswith("NOAUTH")
         admin = Address(HOST, port, "secret", "admin")
-        assert restore_users(b"user default on >other +@all\n", admin, pytest.fail, keeps_existing=True) == 0
+        assert restore_users(b"user default on >other +@all\n", admin, keeps_existing=True) == 0

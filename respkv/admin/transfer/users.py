@@ -6,7 +6,6 @@ of the RDB file, which Redis and Valkey ignore.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from mmap import ACCESS_READ, mmap
 from typing import IO, Final
@@ -17,7 +16,7 @@ from respkv.admin.transfer.files import aux_field
 from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
 
 AUX_FIELD: Final = b"respkv-acl"
-_RESET: Final = ("resetpass", "resetkeys", "resetchannels", "clearselectors", "-@all")
+_RESET: Final = (b"resetpass", b"resetkeys", b"resetchannels", b"clearselectors", b"-@all")
 """The ACL rules that clear a user before it is restored. Unlike `reset`, they do not add `sanitize-payload`."""
 
 
@@ -38,11 +37,11 @@ def stored_users(file: IO[bytes]) -> bytes | None:
         return aux_field(data, AUX_FIELD)
 
 
-def restore_users(text: bytes, address: Address, warn: Callable[[str], None], *, keeps_existing: bool = False) -> int:
+def restore_users(text: bytes, address: Address, *, keeps_existing: bool = False) -> int:
     """Creates or replaces each user of the ACL file `text` at `address`, and returns their number. Raises ClientError.
 
     Other users stay unchanged, and with `keeps_existing` all existing users do. The user `default` always exists:
-    it is restored if that protects an open server, and never if that would remove the server's password.
+    it is restored if that protects an open server. If it would open a protected one, only its permissions are restored.
     """
     users = {name: rules for _, name, *rules in (line.split(b" ") for line in text.split(b"\n") if line)}
     is_open = {b"on", b"nopass"} <= set(users.get(DEFAULT, ()))
@@ -52,23 +51,23 @@ def restore_users(text: bytes, address: Address, warn: Callable[[str], None], *,
             for name in server.call("ACL", "USERS"):
                 if name != DEFAULT or is_open or not is_target_open:
                     users.pop(name, None)
+    users = {name: [*_RESET, *rules] for name, rules in users.items()}
     if is_open and DEFAULT in users and not is_target_open:
-        warn("the user 'default' was not restored, because that would remove the password of the target")
-        del users[DEFAULT]
+        users[DEFAULT] = [rule for rule in users[DEFAULT] if rule not in (b"resetpass", b"on", b"nopass")]
     own_name = address.user.encode() or DEFAULT
     with ReadingPipeline(address) as server:
         for name in sorted(users, key=own_name.__eq__):  # the connection's own user may lose the permission
             try:
-                server.call("ACL", "SETUSER", name, *_reset_rules(server, name), *users[name])
+                server.call("ACL", "SETUSER", name, *_database_reset(server, name), *users[name])
             except ClientError as error:
                 problem = f"the keys were copied, but user {name.decode(errors='replace')!r} was not restored: {error}"
                 raise ClientError(problem, error.code) from None
     return len(users)
 
 
-def _reset_rules(server: ReadingPipeline, name: bytes) -> tuple[str, ...]:
-    """Returns `_RESET`, with `alldbs` if the user has database rules. Redis does not know that rule."""
+def _database_reset(server: ReadingPipeline, name: bytes) -> tuple[bytes, ...]:
+    """Returns the rule `alldbs` if the user has database rules. Redis does not know that rule."""
     with ignoring_refusal():
         if b"databases" in (server.call("ACL", "GETUSER", name) or ()):
-            return (*_RESET, "alldbs")
-    return _RESET
+            return (b"alldbs",)
+    return ()

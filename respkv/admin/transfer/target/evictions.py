@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from respkv.admin.client import Address
+from respkv.admin.client import Address, error_code
 from respkv.admin.overview import NodeStatus, gather
+from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.target.connection import TargetError
 from respkv.keyspace.victims import EMPTY_BYTES
 from respkv.printable import counted
@@ -27,19 +28,20 @@ _RAISE_LIMIT: Final = "raise its maxmemory or max-data-bytes to keep all keys"
 
 @contextmanager
 def failing_on_eviction(
-    target: Address,
-    clock: Clock = SYSTEM_CLOCK,
-    sleep: Callable[[float], None] = time.sleep,
-    *,
-    warn: Callable[[str], None] = lambda _text: None,
+    target: Address, clock: Clock = SYSTEM_CLOCK, sleep: Callable[[float], None] = time.sleep
 ) -> Iterator[None]:
     """Raises TargetError after the `with` block, unless it is certain that the block's writes caused no eviction."""
     before = gather(target)
+    if all(node.error for node in before):
+        with ReadingPipeline(target) as server:
+            if error_code(server.ask([("INFO", "server")])[0]) == "NOPERM":
+                raise TargetError("cannot tell whether the target evicts keys; the user there needs +info", "NOPERM")
+        before = gather(target)
     yield
     nodes = gather(target)
     if not any(map(may_evict, [*before, *nodes])):
         if all(node.error for node in [*before, *nodes]):
-            warn(f"cannot tell whether the target has evicted keys, because INFO fails: {nodes[0].error}")
+            raise _unverified(nodes[0], f"does not respond ({nodes[0].reason})")
         return
     nodes = _wait_until_applied(target, nodes, clock, sleep)
     after = gather(target)  # an eviction that has brought a node in `nodes` below its limit is counted by now
