@@ -70,7 +70,6 @@ QUERY = ("FT.SEARCH", "shop", "tea @kind:{green} @price:[100 +inf]", "SORTBY", "
 READS: dict[bytes, list[str]] = {
     b"string": ["GET {}"],
     b"list": ["LRANGE {} 0 -1"],
-    b"zset": ["ZRANGE {} 0 -1 WITHSCORES"],
     b"ReJSON-RL": ["JSON.GET {}"],
     b"MBbloom--": ["BF.INFO {}", "BF.MEXISTS {} added0 added1 added2 " + " ".join(map(str, range(0, 2000, 7)))],
     b"stream": ["XRANGE {} - +", "XPENDING {} workers"],
@@ -153,7 +152,11 @@ def contents(node: NodeProcess) -> dict[str, Any]:
 
 
 def _value(node: NodeProcess, database: int, key: str, kind: bytes) -> Any:
-    """The value in a form that does not depend on the iteration order of sets and hashes."""
+    """The value in a form that depends neither on the order of sets and hashes, nor on how doubles are printed."""
+    if kind == b"zset":
+        [words] = execute(node, database, [("ZRANGE", key, 0, -1, "WITHSCORES")])
+        words[1::2] = [b"%.17g" % float(score) for score in words[1::2]]
+        return [words]
     if kind == b"set":
         return sorted(execute(node, database, [("SMEMBERS", key)])[0])
     if kind == b"hash":

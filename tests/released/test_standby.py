@@ -33,7 +33,7 @@ from tests.support.wire import Wire
 def test_updates_take_a_standby_through_a_released_archive(version: Version, tmp_path: Path) -> None:
     destination, contents = DirectoryDestination(version.unpack("archive", tmp_path)), version.contents()
     catalog, scope = Catalog(Archive(destination)), RestoreScope()
-    with single(tmp_path / "standby", REDIS_VERSION="7.0.0") as node:
+    with single(tmp_path / "standby") as node:
         address, time_us = Address(node.host, node.port), contents["archive"]["unchanged_at_us"]
         interrupted = StandbyPosition(  # so that the first copy is not of the newest point
             state="failed",
@@ -84,7 +84,7 @@ def test_each_version_continues_from_the_position_of_the_other(
     destination = DirectoryDestination(archive, creates=True)
     with (
         single(version.unpack("stopped", tmp_path / "source"), released) as source,
-        single(tmp_path / "standby", REDIS_VERSION="7.0.0") as standby,  # it prints doubles as the release does
+        single(tmp_path / "standby") as standby,
         ArchiverProcess(str(archive), tmp_path / "archiver.log", root=released.root) as archiver,
     ):
         archiver.start(source)
