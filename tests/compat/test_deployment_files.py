@@ -419,6 +419,7 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
 
     with running_cluster(tmp_path, nodes=1, shards=1, start=False) as cluster:
         cluster["n1"].options |= Authority(tmp_path).node_options() | {"TLS_PORT": str(free_ports(1))}
+        cluster["n1"].options["TLS_CLUSTER"] = "no"
         cluster["n1"].options["METRICS_PORT"] = str(port)
         cluster.start()
         with redis.Redis(cluster["n1"].host, cluster["n1"].port) as client:
