@@ -35,12 +35,12 @@ class TlsStream(asyncio.Protocol, asyncio.Transport):
         self._tls, self._incoming, self._outgoing = tls, incoming, outgoing
         self._is_paused = self._has_input_ended = self._is_closing = False
         self._linger: asyncio.TimerHandle | None = None
-        self.set_protocol(protocol)
+        self._protocol = cast("asyncio.Protocol", protocol)
 
     # -- asyncio.Protocol
 
     def data_received(self, data: bytes) -> None:
-        if self._is_closing or self._has_input_ended:
+        if self._is_closing:
             return
         records: list[bytes] = []
         try:
@@ -62,7 +62,7 @@ class TlsStream(asyncio.Protocol, asyncio.Transport):
 
     def _decrypt(self, data: bytes | memoryview, records: list[bytes]) -> None:
         """Appends the contents of the records that `data` completes. Raises SSLError."""
-        if self._has_input_ended:
+        if self._has_input_ended:  # nothing counts after the closure alert
             return
         incoming = self._incoming
         incoming.write(data)

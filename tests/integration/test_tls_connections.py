@@ -1,4 +1,4 @@
-"""The end of a TLS connection, and the memory of an idle one."""
+"""The end of a TLS connection, the memory of an idle one, and HTTPS on the metrics port."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import product
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 
 from respkv.resp.encoder import encode
 from tests.support.certificates import Authority
 from tests.support.clock import LONG_S
-from tests.support.cluster import TLS_PORT_OFFSET, NodeProcess, wait_until
+from tests.support.cluster import TLS_PORT_OFFSET, NodeProcess, free_ports, wait_until
 from tests.support.running import stable_cluster
 
 MIB = 1 << 20
@@ -26,7 +28,7 @@ VERSIONS = pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVe
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     directory = tmp_path_factory.mktemp("tls")
-    options = Authority(directory).node_options() | {"TLS_AUTH_CLIENTS": "no"}
+    options = Authority(directory).node_options() | {"TLS_AUTH_CLIENTS": "no", "METRICS_PORT": str(free_ports(1))}
     with stable_cluster(directory, 1, 1, start=False, **options) as cluster:
         found = cluster["n1"]
         found.options["TLS_PORT"] = str(found.port + TLS_PORT_OFFSET)
@@ -142,3 +144,12 @@ def test_idle_connections_keep_no_buffers_of_large_requests_and_replies(node) ->
             client.sock.sendall(client.encrypt([b"ECHO", PAGE]))
             assert len(client.read(len(reply))) == len(reply)
         assert int(node.info()["used_memory"]) - before < count * MIB // 4
+
+
+def test_the_metrics_port_also_serves_https_with_the_nodes_certificate(node) -> None:
+    context = ssl.create_default_context(cafile=node.options["TLS_CA_CERT_FILE"])
+    for scheme, path in product(("http", "https"), ("overview", "metrics", "healthz")):
+        with urlopen(
+            f"{scheme}://{node.host}:{node.options['METRICS_PORT']}/{path}", None, LONG_S, context=context
+        ) as got:
+            assert got.status == 200
