@@ -167,11 +167,8 @@ def _settings_like(other: Config, node: ClusterNode) -> list[str]:
     """Returns the lines with which `node` has the same options as the node `other`, such as its password and TLS."""
     assert other.file is not None
     document = tomlkit.parse(decoded(other.file.read_bytes()))
-    lines = []
-    for name, option in options().items():
-        if name in document and not option.own and name != "engine":
-            item = document.item(name)
-            lines.append(f"{name} = {item.as_string()}{item.trivia.comment_ws}{item.trivia.comment}")
+    shared = [name for name, option in options().items() if not option.own and name != "engine"]
+    lines = [saved_access.line_of(document, name) for name in shared if name in document]
     for option in _TLS_PORTS:
         if option.name in document:
             port = getattr(other, option.field)

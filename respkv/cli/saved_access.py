@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import tomlkit
+from tomlkit.items import Item
 
 from respkv.cli import cluster_files
 from respkv.config import Config, ConfigError, options, parsing
@@ -47,7 +48,7 @@ def save(file: Path, environ: Mapping[str, str]) -> list[str]:
         return []
     with parsing(str(file)):
         document = tomlkit.parse(decoded(file.read_bytes()))
-    own = {name for name in _RESTRICTIONS if name in document and _MARK not in document.item(name).trivia.comment}
+    own = {name for name in _RESTRICTIONS if name in document and not line_of(document, name).endswith(_MARK)}
     changed = [name for name, value in given.items() if document.unwrap().get(name) != value]
     for name in own.intersection(changed, {*CUMULATIVE, *map(FILE_OPTIONS.get, CUMULATIVE)}):
         raise ConfigError(options()[name].variable, f"cannot be saved, because {file} sets {name} too; use only one")
@@ -60,6 +61,12 @@ def save(file: Path, environ: Mapping[str, str]) -> list[str]:
         _make_private(file)
         cluster_files.write(file, tomlkit.dumps(document))
     return changed
+
+
+def line_of(document: tomlkit.TOMLDocument, name: str) -> str:
+    """Returns the line that sets option `name`, with its comment."""
+    item = cast("Item", document.item(name))  # no option is a table
+    return f"{name} = {item.as_string()}{item.trivia.comment_ws}{item.trivia.comment}"
 
 
 def _written(name: str, value: Any) -> Any:
