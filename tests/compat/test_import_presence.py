@@ -115,6 +115,7 @@ def test_valkey_moves_a_slot_without_waiting_for_the_import(sources: Sources, ta
     old("HSETEX", "{b}hash", "EX", 3600, "FIELDS", 1, "f", "v")  # which needs the RDB format of Valkey 9
     importer = sources.importer(old.url, target.url).following()
     begin_migration(SLOT, old, new)  # fails with NOREPLICAS if it waits for the import
+    assert "is being migrated" in compare(old.url, target.url)
     end_migration(SLOT, old, new, masters)
     new("SET", "{b}0", "later")
     importer.finish()
