@@ -118,12 +118,24 @@ def test_users_see_only_what_their_permissions_allow(site: Site, client: redis.R
 needs_chromium = pytest.mark.skipif(shutil.which("chromium") is None, reason="needs chromium")
 
 
-def rendered(port: int, profile: Path) -> str:
+def rendered(port: int, profile: Path, host: str = "127.0.0.1") -> str:
     """Returns the dashboard's HTML after Chromium has run its script for a few refreshes."""
     command = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
     command += ["--disable-background-networking", f"--user-data-dir={profile}", "--virtual-time-budget=5000"]
-    command += ["--dump-dom", f"http://127.0.0.1:{port}/"]
+    command += [
+        f"--host-resolver-rules=MAP {host} 127.0.0.1",
+        "--no-proxy-server",
+        "--dump-dom",
+        f"http://{host}:{port}/",
+    ]
     return subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=True).stdout
+
+
+@needs_chromium
+def test_a_browser_behind_a_plain_proxy_on_the_nodes_machine_asks_for_no_password(tmp_path: Path) -> None:
+    port = free_ports(1)
+    with embedded_server(metrics_port=port, requirepass="secret"):
+        assert ">a login needs https:// or localhost<" in rendered(port, tmp_path, "proxy.test")
 
 
 @needs_chromium
@@ -191,6 +203,6 @@ def test_a_returning_node_causes_no_spike_in_command_rates() -> None:
 def test_all_nodes_are_listed_with_the_port_of_the_same_view(cluster: TestCluster) -> None:
     seen = sample_cluster(Watcher(Address(cluster.nodes[1].host, cluster.nodes[1].port)))
     addresses = {node["address"] for node in seen["nodes"]}
-    assert addresses == {f"{node.host}:{node.cluster_port}" for node in cluster.nodes}
+    assert addresses == {f"{node.host}:{node.port}" for node in cluster.nodes}
     shown = {node["client_address"] for node in seen["nodes"]}
     assert shown == {f"{node.host}:{node.port}" for node in cluster.nodes}
