@@ -39,6 +39,11 @@ class Edits:
         self._configured = configured
         self.pending: frozenset[bytes] = frozenset()
         self.since: int | None = 0
+        self._has_reread = False
+
+    def add(self, settings: frozenset[bytes]) -> None:
+        """Adds the edits that the running node has found by reading its ACL file again."""
+        self.pending, self._has_reread = self.pending | settings, True
 
     def applied(self, stored: Users, record: SystemRecord, local_default: User, password: str) -> Users:
         """Returns `stored`, the users of `record`, with the edits; the same object if they change nothing.
@@ -47,7 +52,8 @@ class Edits:
         """
         users, edits = dict(stored), self._without_receipt(record)
         names = {setting.partition(b":")[2] for setting in edits - {REQUIREPASS}}
-        for name in names if record.version else ():  # without a record, the configuration is in force
+        # Without a record, the users are those that the start has read, which have its edits already.
+        for name in names if record.version or self._has_reread else ():
             if name in self._configured.users:
                 self._update(users, name, edits)
             elif name != DEFAULT:

@@ -64,7 +64,7 @@ class UsersInForce:
         """Returns the users that ACL LOAD installs. Raises UsersError if the file is unreadable or invalid."""
         before = self.configured.settings
         self.configured.read_file(path)
-        self._edits.pending |= differing(before, self.configured.settings)
+        self._edits.add(differing(before, self.configured.settings))
         self._enforce()
         return Users({DEFAULT: self._local_default, **self.configured.users})
 

@@ -185,6 +185,19 @@ def test_what_acl_load_and_save_have_handled_is_not_applied_again(tmp_path: Path
         assert valid(sim, "c") == ["app new"]
 
 
+def test_an_edit_that_acl_load_could_not_commit_is_not_forgotten(tmp_path: Path) -> None:
+    (file := tmp_path / "users.acl").write_text(f"user {ADMIN}\nuser leaver on >secret\n")
+    with Sim(nodes=3, aclfile=file) as sim:
+        sim.run(1)
+        sim.kill("bc")
+        sim.run(5)
+        file.write_text(f"user {ADMIN}\n")
+        assert isinstance(admin(sim, "a", "ACL LOAD"), Exception)
+        sim.start("bc")
+        sim.run(10)
+        assert valid(sim, "a") == []
+
+
 def test_a_password_that_config_rewrite_has_saved_is_not_an_edit(tmp_path: Path) -> None:
     (file := tmp_path / "respkv.toml").touch()
     with with_record(1, user=(ADMIN,), file=file) as sim:
