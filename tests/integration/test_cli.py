@@ -55,10 +55,12 @@ def test_server_help_shows_choices_and_defaults_in_valid_syntax() -> None:
     command = [sys.executable, "-m", "respkv", "server", "--help"]
     shown = subprocess.check_output(command, env=os.environ | {"COLUMNS": "300"}, text=True)
     assert "Minimum level that is logged. [choices: debug, info, warning, error] [default: info]" in shown
+    three_nodes = {"RESPKV_CLUSTER_NODES": "n1=a:6379,n2=b:6379,n3=c:6379", "RESPKV_CLUSTER_SECRET": "5f" * 32}
     for name, option in options().items():
         line = next(line for line in shown.splitlines() if f" {option.flag} " in line)
+        environ = three_nodes if name == "cluster.replicas" else {}
         for default in re.findall(r"\[default: (.*)\]", line):
-            assert load(environ={}, flags={option.flag[2:]: default}) == load(environ={}), name
+            assert load(environ=environ, flags={option.flag[2:]: default}) == load(environ=environ), name
 
 
 @pytest.mark.parametrize(
