@@ -9,7 +9,7 @@ import pytest
 from redis import Redis
 
 from tests.compat.import_sources import Sources
-from tests.compat.targets import LocalTarget, SocketTarget, StringsTarget
+from tests.compat.targets import LOCAL_REDIS_VERSION, LocalTarget, SocketTarget, StringsTarget
 from tests.support.cluster import NodeProcess, TestCluster, running_redis
 from tests.support.running import stable_cluster
 
@@ -27,7 +27,7 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
 
 @pytest.fixture(scope="package")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with stable_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("cluster"), REDIS_VERSION=LOCAL_REDIS_VERSION) as cluster:
         yield cluster
         assert all(node.running for node in cluster.nodes), "a node exited during the tests"
         for node in cluster.nodes:
@@ -57,7 +57,8 @@ def client(request: pytest.FixtureRequest, node: NodeProcess) -> Iterator[Redis]
 
 @pytest.fixture(scope="package")
 def shared_single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    with stable_cluster(tmp_path_factory.mktemp("single"), nodes=1, shards=3) as cluster:
+    directory = tmp_path_factory.mktemp("single")
+    with stable_cluster(directory, nodes=1, shards=3, REDIS_VERSION=LOCAL_REDIS_VERSION) as cluster:
         yield cluster.nodes[0]
         assert cluster.nodes[0].running, "the node exited during the tests"
         assert "Traceback" not in cluster.nodes[0].log(), cluster.nodes[0].log()[-5000:]

@@ -39,6 +39,9 @@ _LATER_FIELDS = frozenset((b"inactive", b"active-time"))  # XINFO fields added i
 _LAG_FIELDS = (b"entries-read", b"lag")  # Redis 7.0 miscounts them; test_redis_8.py compares them
 LIST_KEY = b"list"  # holds a non-string value on both targets
 
+LOCAL_REDIS_VERSION = "7.0.0"
+"""The `redis-version` with which a node prints doubles as the redis-server in PATH does."""
+
 
 class Members(list[Any]):
     """A RESP3 set reply."""

@@ -37,6 +37,7 @@ from tests.compat.strategies import (
     words,
 )
 from tests.compat.targets import (
+    LOCAL_REDIS_VERSION,
     Command,
     LocalTarget,
     SocketTarget,
@@ -220,7 +221,8 @@ def test_a_node_with_three_shards_matches_redis(
 
 @pytest.fixture(scope="module")
 def one_shard(tmp_path_factory: pytest.TempPathFactory, protocol: int) -> Iterator[StringsTarget]:
-    with stable_cluster(tmp_path_factory.mktemp("one-shard"), nodes=1, shards=1) as cluster:
+    directory = tmp_path_factory.mktemp("one-shard")
+    with stable_cluster(directory, nodes=1, shards=1, REDIS_VERSION=LOCAL_REDIS_VERSION) as cluster:
         target = StringsTarget(cluster.nodes[0].port, protocol)
         yield target
         target.close()

@@ -22,7 +22,7 @@ from respkv.cluster.topology import Node, Topology
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.hash_slot import slot_of
 from tests.compat.multi_key_cases import CALLS, REDIS_8_CALLS, SHARED_KEYS, VALUES
-from tests.compat.targets import Command, SocketTarget, comparable, parse_reply
+from tests.compat.targets import LOCAL_REDIS_VERSION, Command, SocketTarget, comparable, parse_reply
 from tests.support import running
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
@@ -173,11 +173,10 @@ def contents(client: SocketTarget, case: Case) -> dict[str, list[Any]]:
 @pytest.fixture(scope="module")
 def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[int]]:
     """The ports of a node with one shard and of a node with three."""
+    options = "--appendfsync", "no", "--redis-version", LOCAL_REDIS_VERSION
     with ExitStack() as stack:
         yield [
-            stack.enter_context(
-                running.respkv(tmp_path_factory.mktemp("node"), "--cluster-shards", shards, "--appendfsync", "no")
-            )
+            stack.enter_context(running.respkv(tmp_path_factory.mktemp("node"), "--cluster-shards", shards, *options))
             for shards in ("1", "3")
         ]
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.compat.script_cases import SCRIPT_CASES
+from tests.compat.targets import LOCAL_REDIS_VERSION
 from tests.support.cluster import running_redis
 from tests.support.running import respkv
 from tests.support.wire import Wire
@@ -26,9 +27,10 @@ OWN = frozenset(("$ SCRIPT | HELP", "$ FUNCTION | HELP", "$ FUNCTION | DUMP"))
 
 @pytest.fixture(scope="module", params=["1", "3"], ids=["one shard", "three shards"])
 def ports(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[tuple[int, int]]:
+    options = "--cluster-shards", request.param, "--redis-version", LOCAL_REDIS_VERSION
     with (
         running_redis(tmp_path_factory.mktemp("redis")) as real,
-        respkv(tmp_path_factory.mktemp("respkv"), "--cluster-shards", request.param) as ours,
+        respkv(tmp_path_factory.mktemp("respkv"), *options) as ours,
     ):
         yield real, ours
 
