@@ -33,7 +33,6 @@ x-environment: &environment
   RESPKV_PROTECTED_MODE: ${RESPKV_PROTECTED_MODE:-}
   RESPKVCLI_AUTH: ${RESPKV_REQUIREPASS:-}  # for `docker compose exec ... respkv shell`
   RESPKV_CLUSTER_SHARDS: "3"  # spreads the load, but commands that span shards are slower
-  RESPKV_CLUSTER_REPLICAS: "3"
   RESPKV_CLUSTER_NODES: n1=n1:6379,n2=n2:6379,n3=n3:6379
   RESPKV_METRICS_PORT: "9121"
 

@@ -62,4 +62,4 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-# Generated from the Helm chart in conf/chart; checksum 0b829d504766.
+# Generated from the Helm chart in conf/chart; checksum 659c6faf8fe9.

@@ -136,11 +136,9 @@ spec:
               value: respkv-peers.$(POD_NAMESPACE).svc
             - name: RESPKV_HOST
               value: $(POD_NAME).$(DOMAIN)
-            # The founders. Do not edit these three options later: use `respkv node` and `respkv shard`.
+            # The founders. Do not edit these options later: use `respkv node` and `respkv shard`.
             - name: RESPKV_CLUSTER_NODES
               value: respkv-0=respkv-0.$(DOMAIN):6379,respkv-1=respkv-1.$(DOMAIN):6379,respkv-2=respkv-2.$(DOMAIN):6379
-            - name: RESPKV_CLUSTER_REPLICAS
-              value: "3"
             - name: RESPKV_CLUSTER_SHARDS
               value: "1"
             # Every other pod joins through a founder.
@@ -218,4 +216,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum 5dc7c9544647.
+# Generated from the Helm chart in conf/chart; checksum ec460d84ba04.

@@ -81,11 +81,13 @@ spec:
               value: {{ $name }}-peers.$(POD_NAMESPACE).svc
             - name: RESPKV_HOST
               value: $(POD_NAME).$(DOMAIN)
-            # The founders. Do not edit these three options later: use `respkv node` and `respkv shard`.
+            # The founders. Do not edit these options later: use `respkv node` and `respkv shard`.
             - name: RESPKV_CLUSTER_NODES
               value: {{ join "," $founders }}
+            {{- if gt (int .Values.founders) 3 }}
             - name: RESPKV_CLUSTER_REPLICAS
               value: {{ quote .Values.founders }}
+            {{- end }}
             - name: RESPKV_CLUSTER_SHARDS
               value: {{ quote .Values.shards }}
             {{- if gt (int .Values.founders) 1 }}{{/* A sole founder would try to join itself. */}}
@@ -114,8 +116,6 @@ spec:
             {{- end }}
             {{- if .Values.tls.enabled }}
             - {name: RESPKV_TLS_PORT, value: "6379"}
-            - {name: RESPKV_TLS_CLUSTER_PORT, value: "7379"}
-            - {name: RESPKV_TLS_CLUSTER, value: "yes"}
             - {name: RESPKV_TLS_AUTH_CLIENTS, value: {{ include "respkv.text" .Values.tls.authClients | quote }}}
             - {name: RESPKV_TLS_CERT_FILE, value: /etc/respkv/tls/tls.crt}
             - {name: RESPKV_TLS_KEY_FILE, value: /etc/respkv/tls/tls.key}
