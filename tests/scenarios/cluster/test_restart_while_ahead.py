@@ -74,3 +74,15 @@ def test_an_idle_shard_rarely_writes_its_time() -> None:
         applied = sim.replica("a").machine.applied
         sim.run(30)
         assert sim.replica("a").machine.applied == applied
+
+
+def test_a_restart_before_the_correction_is_accepted_lengthens_no_ttl() -> None:
+    with Sim(1) as sim:
+        sim.call("a", f"SET lock 1 EX {TTL_S}")
+        expires_at = sim.world.now + TTL_S
+        sim.run(20)
+        sim["a"].wall_offset_s = UNIX_S - AHEAD_S
+        sim.run(5)
+        sim.kill("a")
+        sim.rejoin("a")
+        assert abs(late_s(sim, expires_at)) < 1

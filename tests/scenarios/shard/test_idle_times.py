@@ -8,8 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 from respkv.keyspace import usage
+from respkv.keyspace.hash_slot import slot_of
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
+from tests.sim.slot_moves import hand_over, stage
 
 SCRIPT = "EVAL redis.call('SET','other',1)return(redis.call('GET','string'))"
 READS = {
@@ -127,3 +129,14 @@ def test_a_restored_idle_time_lasts_until_the_next_read() -> None:
             assert wire(restore) == b"OK"
             assert wire("OBJECT IDLETIME k") == 1000
             assert wire.pipeline("GET k", "OBJECT IDLETIME k") == [b"v", 0]
+
+
+def test_a_read_on_the_source_of_a_migration_counts() -> None:
+    with Sim(1, shards=2) as sim:
+        [moved], [other] = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        sim.connect("a").pipeline(f"MSET {moved} v {other} v", f"OBJECT IDLETIME {other}")
+        stage(sim, slot_of(moved.encode()), target=1)
+        sim.run(10)
+        sim.call("a", f"GET {moved}")
+        hand_over(sim)
+        assert idle_s(sim, moved) == 0
