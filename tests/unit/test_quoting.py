@@ -8,7 +8,7 @@ from respkv.acl.databases import parse_list
 from respkv.acl.selector import Selector
 from respkv.quoting import UnbalancedQuotesError, escaped, split_words, without_quoted
 from respkv.search.index.language import WORD
-from respkv.suggestions import _SUGGESTION
+from respkv.suggestions import _SUGGESTION_OR_QUOTED
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_quoted_parts_are_removed(line: bytes, rest: bytes) -> None:
         (parse_list, b"%b1", b"1,"),
         (lambda rule: Selector.parse(rule, every_channel=False).allows_prefix(b"k", writes=False), b"~%b", b"ab"),
         (WORD.match, b"%b", rb"a\."),
-        (lambda text: _SUGGESTION.match(text.decode()), b"`respkv %b", b"ab"),
+        (lambda text: _SUGGESTION_OR_QUOTED.match(text.decode()), b"`respkv %b", b"ab"),
     ],
 )
 def test_a_long_text_takes_little_memory(function, template: bytes, unit: bytes) -> None:
