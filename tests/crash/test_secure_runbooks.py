@@ -27,6 +27,8 @@ from tests.support.runbooks import executed_sections, sections
 from tests.support.secure_site import SecureSite
 
 RELEASE = "cf3d316"
+# The lines of that release's tutorial that are now defaults.
+RELEASED_TUTORIAL = ("strict-standalone = true", "tls-cluster-port = 7379", 'tls-cluster = "yes"')
 # The tools of these releases cannot present a client certificate. `test_upgrade_runbooks` follows them without TLS.
 WITH_OLD_TOOLS = {"Roll back to the development build", "From the 0.1.0 release"}
 # This runbook needs the tutorial's CA. `replace_and_regain_access` follows it on that cluster, with TLS and users.
@@ -53,6 +55,8 @@ def configure(site: SecureSite, name: str, pair: str) -> None:
 def found_and_upgrade(site: SecureSite) -> None:
     site.configure_founders()
     for name in FOUNDERS.split():
+        for line in RELEASED_TUTORIAL:
+            site.run(name, f"sed -i '1i {line}' /etc/respkv/respkv.toml")
         site.run(name, "pip install /usr/src/respkv-0.9.0; systemctl start respkv")
     site.members = FOUNDERS.split()
     site["n1"].write_keys()
