@@ -5,12 +5,13 @@ An *edit* is a setting (`respkv.server.auth.configured`) that differs from the n
 The node enforces its edits from its start, on top of every record that it adopts, until it has committed them.
 
 The same edit is usually made on all nodes, which may restart weeks apart, and a later one must not undo the ACL
-commands of that time. The record therefore starts with a *receipt* for the last edit of each setting:
+commands of that time. Nor must a node undo them because another one has run ACL SAVE on a file that they share. The
+record therefore starts with a comment for the last edit of each setting, and for each setting of the last ACL SAVE:
 
-    # edit <version of the record> <setting> <SHA-256 of the value>
+    # edit|saved <version of the record> <setting> <SHA-256 of the value>
 
-A node skips an edit that has a receipt newer than its baseline. A receipt reveals no more than the password hashes
-that were committed with it.
+A node skips an edit that matches a comment newer than its baseline. A comment reveals no more than the password hashes
+that were committed or saved with it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from respkv.acl.users import Users
 from respkv.keyspace.system import SystemRecord
 from respkv.server.auth.configured import CREDENTIALS, PERMISSIONS, REQUIREPASS, ConfiguredUsers
 
-_RECEIPT: Final = re.compile(rb"^# edit (\d{1,20}) (\S+) ([0-9a-f]{64})$", re.MULTILINE)
+_COMMENT: Final = re.compile(rb"^# (edit|saved) (\d{1,20}) (\S+) ([0-9a-f]{64})$", re.MULTILINE)
 
 
 class Edits:
@@ -50,7 +51,7 @@ class Edits:
 
         `password` is the value of `requirepass`, and `local_default` the `default` user that it defines.
         """
-        users, edits = dict(stored), self._without_receipt(record)
+        users, edits = dict(stored), self._not_skipped(record)
         names = {setting.partition(b":")[2] for setting in edits - {REQUIREPASS}}
         # Without a record, the users are those that the start has read, which have its edits already.
         for name in names if record.version or self._has_reread else ():
@@ -78,21 +79,27 @@ class Edits:
         elif user is not None:
             users[name] = user.with_permissions_of(configured)
 
-    def receipts(self, record: SystemRecord, *, has_default: bool) -> bytes:
-        """Returns the receipts for the successor of `record`. `has_default` says whether that defines `default`."""
-        receipts = _receipts_in(record)
-        for setting in self.needing_receipts(record, has_default=has_default):
-            receipts[setting] = record.version + 1, self._digest(setting)
-        return b"".join(b"# edit %d %b %b\n" % (version, key, digest) for key, (version, digest) in receipts.items())
+    def comments(self, record: SystemRecord, saved: frozenset[bytes], *, has_default: bool) -> bytes:
+        """Returns the comments for the successor of `record`. `has_default` says whether that defines `default`.
 
-    def needing_receipts(self, record: SystemRecord, *, has_default: bool) -> list[bytes]:
+        `saved` has the settings that ACL SAVE has just written or removed, if any.
+        """
+        comments = {key: value for key, value in _comments_in(record).items() if not saved or key[0] != b"saved"}
+        for kind, settings in (b"edit", self.unrecorded(record, has_default=has_default)), (b"saved", sorted(saved)):
+            comments |= {(kind, setting): (record.version + 1, self._digest(setting)) for setting in settings}
+        return b"".join(
+            b"# %b %d %b %b\n" % (kind, version, setting, digest)
+            for (kind, setting), (version, digest) in comments.items()
+        )
+
+    def unrecorded(self, record: SystemRecord, *, has_default: bool) -> list[bytes]:
         """Returns the edits that `record` lacks. `requirepass` stays out of a record that omits `default`."""
-        return sorted(setting for setting in self._without_receipt(record) if has_default or setting != REQUIREPASS)
+        return sorted(setting for setting in self._not_skipped(record) if has_default or setting != REQUIREPASS)
 
-    def _without_receipt(self, record: SystemRecord) -> frozenset[bytes]:
+    def _not_skipped(self, record: SystemRecord) -> frozenset[bytes]:
         return self.pending and self.pending - {
             setting
-            for setting, (version, digest) in _receipts_in(record).items()
+            for (_, setting), (version, digest) in _comments_in(record).items()
             if version > (self.since or 0) and digest == self._digest(setting)
         }
 
@@ -100,5 +107,6 @@ class Edits:
         return sha256(b"%b %b" % (setting, self._configured.settings.get(setting, b""))).hexdigest().encode()
 
 
-def _receipts_in(record: SystemRecord) -> dict[bytes, tuple[int, bytes]]:
-    return {setting: (int(version), digest) for version, setting, digest in _RECEIPT.findall(record.content)}
+def _comments_in(record: SystemRecord) -> dict[tuple[bytes, bytes], tuple[int, bytes]]:
+    found = _COMMENT.findall(record.content)
+    return {(kind, setting): (int(version), digest) for kind, version, setting, digest in found}

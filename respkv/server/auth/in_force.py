@@ -25,7 +25,7 @@ from respkv.config.advice import overridden_warning
 from respkv.config.live import Live
 from respkv.keyspace.system import NONE, SystemRecord
 from respkv.server.auth.baseline import State, differing
-from respkv.server.auth.configured import ConfiguredUsers
+from respkv.server.auth.configured import REQUIREPASS, ConfiguredUsers
 from respkv.server.auth.edits import Edits
 
 log = structlog.get_logger()
@@ -68,10 +68,12 @@ class UsersInForce:
         self._enforce()
         return Users({DEFAULT: self._local_default, **self.configured.users})
 
-    def note_saved(self, text: bytes) -> None:
-        """Notes that ACL SAVE has written `text`, which the next start must not take for an edit."""
+    def note_saved(self, text: bytes) -> frozenset[bytes]:
+        """Notes that ACL SAVE has written `text`, which is no edit. Returns the settings that the file had or has."""
+        before = self.configured.settings
         self.configured.parse(text, "aclfile")
         self._renew_baseline()
+        return frozenset(before | self.configured.settings) - {REQUIREPASS}
 
     def note_rewritten(self) -> None:
         """Notes that CONFIG REWRITE has saved `requirepass`, which the next start must not take for an edit."""
@@ -165,7 +167,7 @@ class UsersInForce:
         if self._is_repaired or self.users is not self._stored:
             return True
         return self.record.version > 0 and bool(
-            self._edits.needing_receipts(self.record, has_default=self.is_default_replicated)
+            self._edits.unrecorded(self.record, has_default=self.is_default_replicated)
         )
 
     def end_edits(self, committed: frozenset[bytes]) -> None:
@@ -215,14 +217,14 @@ class UsersInForce:
         """Returns the users that `respkv reset-users` starts from if the record is unreadable."""
         return self._with_edits(Users.salvaged(self.record.content))
 
-    def record_of(self, users: Users) -> bytes:
+    def record_of(self, users: Users, saved: frozenset[bytes] = frozenset()) -> bytes:
         """Serializes `users` for the replicated record, omitting `default` if no ACL command has changed it.
 
-        Raises RespError unless they read back unchanged.
+        `saved` comes from `note_saved`. Raises RespError unless the users read back unchanged.
         """
         users = users.without_user(self._local_default)
-        receipts = self._edits.receipts(self.record, has_default=DEFAULT in users)
-        return receipts + users.to_record(self._stored if self.record.version else None)
+        comments = self._edits.comments(self.record, saved, has_default=DEFAULT in users)
+        return comments + users.to_record(self._stored if self.record.version else None)
 
     def mark_known(self) -> None:
         """Starts to authenticate clients, now that the user record has arrived or is known not to exist."""

@@ -222,23 +222,33 @@ class SharedUsers(Service):
 
     # -- changes
 
-    def change(self, edit: Edit, answer: Callable[[Reply], None], *, salvages: bool = False) -> None:
+    def change(
+        self,
+        edit: Edit,
+        answer: Callable[[Reply], None],
+        *,
+        salvages: bool = False,
+        saved: frozenset[bytes] = frozenset(),
+    ) -> None:
         """Applies `edit` to the cluster's users, and calls `answer` with the reply when the outcome is known.
 
         An unreadable record fails the change, unless it `salvages`: `edit` then gets the users that can be read.
+        `saved` has the settings that ACL SAVE has written, which are recorded even if no user changes.
         """
-        self._spawn(self._change(edit, answer, salvages))
+        self._spawn(self._change(edit, answer, salvages, saved))
 
     def answer_after_baseline(self, answer: Callable[[Reply], None]) -> None:
-        """Calls `answer` with OK once the baseline includes the configuration that a command has just saved."""
+        """Calls `answer` with OK once the baseline includes the configuration that CONFIG REWRITE has just saved."""
         self._spawn(self._committer.write_baseline()).add_done_callback(lambda _: answer(OK))
 
-    async def _change(self, edit: Edit, answer: Callable[[Reply], None], salvages: bool) -> None:
+    async def _change(
+        self, edit: Edit, answer: Callable[[Reply], None], salvages: bool, saved: frozenset[bytes]
+    ) -> None:
         reply: Reply = errors.internal()
         try:
             async with asyncio.timeout(self._handle.timeout_s * 2):  # the proposal times out within half of this
-                await self._committer.write_baseline()  # ACL LOAD may have read a new file
-                reply = await self._try_change(edit, salvages)
+                await self._committer.write_baseline()  # ACL LOAD or SAVE may have changed it
+                reply = await self._try_change(edit, salvages, saved)
         except RespError as error:
             reply = error.with_traceback(None)
         except TimeoutError:
@@ -251,7 +261,7 @@ class SharedUsers(Service):
         finally:
             answer(reply)
 
-    async def _try_change(self, edit: Edit, salvages: bool) -> Reply:
+    async def _try_change(self, edit: Edit, salvages: bool, saved: frozenset[bytes]) -> Reply:
         access = self._access
         while True:
             if access.is_unreadable and not salvages:
@@ -264,14 +274,14 @@ class SharedUsers(Service):
                     continue
                 raise
             # A needless first record would replace the configured users of the other nodes.
-            if changed is users and not access.differs_from_record:
+            if changed is users and not (saved or access.differs_from_record):
                 if await self._catch_up():
                     continue
                 return reply
             restriction = self._handle.restriction
             if restriction is not None and restriction.least <= Growth.FEW_BYTES:  # the record is small
                 raise RespError(restriction.error.text)
-            content = access.record_of(changed)
+            content = access.record_of(changed, saved)
             outcome = await awaited(functools.partial(self._client.write, access.record.version, content))
             if salvages and KnownError.of(outcome) is KnownError.CORRUPT_VALUE:
                 outcome = await awaited(functools.partial(self._client.replace_lost, access.record.version, content))

@@ -233,8 +233,7 @@ def acl_save(call: Call, live: Live, access: Access, shared_users: SharedUsers) 
         raise errors.generic(
             "There was an error trying to save the ACLs. Please check the server logs for more information"
         ) from None
-    access.note_saved(text)
-    shared_users.answer_after_baseline(call.later_exclusive())
+    shared_users.change(lambda users: (users, OK), call.later_exclusive(), saved=access.note_saved(text))
     return LATER
 
 

@@ -180,7 +180,7 @@ def test_what_acl_load_and_save_have_handled_is_not_applied_again(tmp_path: Path
         assert admin(sim, "a", "ACL SAVE") == admin(sim, "a", "ACL SETUSER app <newer >old") == b"OK"
         restart(sim, "a")
         assert valid(sim, "a") == ["app old"]
-        write(NEW)  # the receipt of the first edit must not hide this one
+        write(NEW)  # the record's comment about the first edit must not hide this one
         restart(sim, "a")
         assert valid(sim, "c") == ["app new"]
 
@@ -205,3 +205,22 @@ def test_a_password_that_config_rewrite_has_saved_is_not_an_edit(tmp_path: Path)
             assert admin(sim, "a", command) == b"OK"
         restart(sim, "a", requirepass="old")
         assert valid(sim, "a", "old", "new") == ["new"]
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_what_another_node_has_saved_to_a_shared_acl_file_is_not_an_edit(is_running: bool, tmp_path: Path) -> None:
+    (file := tmp_path / "users.acl").write_text(f"user {ADMIN}\nuser app on >old\n")
+    with Sim(nodes=3, aclfile=file) as sim:
+        sim.run(1)
+        if not is_running:
+            sim.kill("b")
+            sim.run(5)
+        for command in ("ACL SAVE", "ACL SETUSER default >closed", "ACL SETUSER app -@all +get"):
+            assert admin(sim, "a", command) == b"OK"
+        restart(sim, "b")
+        assert str(sim.call("a", "GET k")).startswith("NOAUTH")
+        for command in ("ACL SETUSER leaver on >secret", "ACL SAVE", "ACL SETUSER leaver off"):
+            assert admin(sim, "a", command) == b"OK"
+        file.write_text(file.read_text().replace(sha256(b"old").hexdigest(), sha256(b"new").hexdigest()))
+        restart(sim, "b")
+        assert valid(sim, "a") == valid(sim, "b") == ["app new"]
