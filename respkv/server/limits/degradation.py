@@ -140,8 +140,16 @@ class Degradation:
             handle.waive(is_waived)
             # A degraded leader's own restrictions protect the majority, and end without waiting for any report.
             protects = bool(short) and group.leader and (is_waived or self._node not in degraded)
-            handle.refuse("disk", _disk_restriction(group, view, short) if protects else None, "majority")
+            restriction = _disk_restriction(group, view, short) if protects else None
+            handle.refuse("disk", restriction or self._leaderless_restriction(replica, view), "majority")
             handle.refuse("memory", _memory_restriction(group, short) if protects else None, "majority")
+
+    def _leaderless_restriction(self, replica: Replica, view: ReportView) -> Restriction | None:
+        """Returns a restriction if the shard lacks a leader for a cause that the free space does not show."""
+        group, space = replica.group, replica.space
+        if not space.has_engine_failed or group.leader_id is not None or _has_healthy_voter(group, view):
+            return None
+        return self._disk.restriction_by(space.errno)
 
     def _track(self, view: ReportView, now: float) -> None:
         for node, report in view.reports.items():

@@ -124,9 +124,7 @@ class DiskSpaceMonitor:
         for engine in engines:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
         self.has_surplus = free >= surplus_from_bytes
-        restriction = restriction_for(free, config.disk_headroom_bytes)
-        if self.cause:
-            restriction = Restriction(errors.misconf(f"the node cannot write, because {self.cause}"), Growth.FEW_BYTES)
+        restriction = self.restriction_by(journal_errno) or restriction_for(free, config.disk_headroom_bytes)
         self.is_critical = restriction is not None and restriction.least < Growth.ADDS
         is_below_reserve = free < config.disk_headroom_bytes // RESERVE_DIVISOR
         self.is_exhausted = is_below_reserve or (self.is_exhausted and self.is_critical)
@@ -138,6 +136,12 @@ class DiskSpaceMonitor:
         if restriction is not None and engines and not any(engine.reclaiming for engine in engines):
             self._reclaimed += 1
             engines[self._reclaimed % len(engines)].reclaim()
+
+    def restriction_by(self, error_number: int | None) -> Restriction | None:
+        """Returns a restriction of all writes if `explain` knows the cause of a disk error."""
+        if not (cause := self.explain(error_number)):
+            return None
+        return Restriction(errors.misconf(f"the node cannot write, because {cause}"), Growth.FEW_BYTES)
 
     def explain(self, error_number: int | None) -> str:
         """Returns the cause of a disk error, if the free space does not show it, and otherwise an empty string."""

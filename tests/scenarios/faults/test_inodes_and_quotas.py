@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import errno
+import re
 import shutil
 
 import pytest
 
+from respkv.shard.replica.space import REOPEN_BACKOFF_MAX_S
 from tests.scenarios.faults.test_full_disk import HEADROOM_BYTES, SMALL_DISK, VALUE, recover, write
 from tests.sim.cluster import Sim
 from tests.sim.faults.capacity import Capacity, refuse_opening
@@ -72,3 +74,17 @@ def test_a_follower_survives_a_disk_that_fills_while_it_installs_a_snapshot(rena
             assert sim.call("c", "INCR counter") == 1
         recover(sim, "c")
         assert not sim.events("replica_damaged")
+
+
+def test_a_lone_replica_without_inodes_refuses_writes_with_the_cause_and_resumes() -> None:
+    with Sim(nodes=1, **SMALL_DISK) as sim:
+        disk = sim["a"].disk
+        disk.free_inodes = lambda _directory: 0
+        with disk.fail("create", errno.ENOSPC, when=lambda call: call.path.parent.name == "shard-0"):
+            while not sim.events("replica_halted"):
+                sim.call("a", ["SET", "key", VALUE])
+            for _ in range(5):
+                sim.run(1.3)
+                assert re.match("MISCONF .*its disk has no free inodes", str(sim.call("a", "INCR counter")))
+        sim.run(REOPEN_BACKOFF_MAX_S + 1)
+        assert sim.call("a", "INCR counter") == 1
