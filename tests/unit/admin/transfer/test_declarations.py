@@ -14,6 +14,7 @@ from respkv.admin.transfer.declarations import AUX_FIELD, FOREIGN_INDEXES, encod
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.target.indexes import replay_index_change
 from respkv.admin.transfer.target.unsupported import Unsupported
+from respkv.keyspace.rdb import modules
 from respkv.keyspace.rdb.strings import encode_length, encode_string
 from respkv.resp.encoder import encode_commands
 from respkv.search.declaring import parse_create
@@ -54,6 +55,14 @@ def test_indexes_in_an_unknown_format_are_unsupported(count: int) -> None:
     metadata = b"\xf7" + encode_length(FT_INDEX0_ID) + bytes((2, 1, 2, count)) + indexes + b"\0"
     (key,), lines = replayed("SET a 1", b"REDIS0011" + metadata + b"\xff" + bytes(8))
     assert (key.name, lines) == (b"a", [f"warning: skipping {FOREIGN_INDEXES}"] * count)
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_the_data_that_another_module_keeps_outside_keys_is_unsupported(count: int) -> None:
+    data = (b"\5" + encode_string(b"a library of triggers")) * count
+    metadata = b"\xf7" + encode_length(modules.id_of("GearsType", 1)) + bytes((2, 1, 2, count)) + data + b"\0"
+    _, lines = replayed("SET a 1", b"REDIS0011" + metadata + b"\xff" + bytes(8))
+    assert lines == ["warning: skipping the data that the module type GearsType keeps outside keys"] * count
 
 
 @pytest.mark.parametrize("value", [b"\xc1", encode((b"FT.CREATE",)), encode((b"SET", b"key", b"value"))])
