@@ -47,7 +47,7 @@ from respkv.admin.transfer.target.tally import Tally, how_to_complete
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users, stored_users
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
-from respkv.cli.following import ctrl_c, describe_progress, finish, follow, reporting_progress
+from respkv.cli.live_import import ctrl_c, describe_progress, finish, follow, reporting_progress
 from respkv.cli.output import failed, print_error, progress, warn
 from respkv.cli.status import address_of
 from respkv.cli.urls import split_database

@@ -18,7 +18,7 @@ from respkv.admin.transfer.live.replication import Replication
 from respkv.admin.transfer.source import RIGHTS, CannotContinue
 from respkv.admin.transfer.target.tally import Tally
 from respkv.admin.transfer.target.unsupported import Unsupported
-from respkv.cli.following import _catch_up
+from respkv.cli.live_import import _catch_up
 from respkv.cli.transfer import Import
 from respkv.keyspace.hash_slot import slot_of
 from respkv.tunables import DEFAULT_TUNABLES

@@ -10,7 +10,7 @@ from respkv.admin.client import ClientError
 from respkv.admin.transfer.live.protocol import BadReplication
 from respkv.admin.transfer.source import CannotContinue
 from respkv.admin.transfer.target.tally import Tally
-from respkv.cli.following import reporting_progress
+from respkv.cli.live_import import reporting_progress
 from respkv.cli.transfer import reporting_incomplete
 
 

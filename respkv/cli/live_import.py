@@ -12,10 +12,7 @@ from typing import Final
 from respkv.admin.client import Address, ClientError, is_transient
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Replication
-from respkv.admin.transfer.source import (
-    CannotContinue,
-    check_masters,
-)
+from respkv.admin.transfer.source import CannotContinue, check_masters
 from respkv.admin.transfer.target.tally import Tally, describe_skipped
 from respkv.cli.status import human_bytes
 from respkv.printable import counted, printable
