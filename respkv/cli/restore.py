@@ -109,7 +109,7 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
     tunables = Tunables.from_environment()
     try:
         check_target(address, scope, Contents(), allows_existing=True)
-        refuse_standby(address, "restore", warn)
+        refuse_standby(address, "restore")
         records = RestoreRecords(nodes_of(address), tunables)
         choice = _choose_or_resume(request, records) if allows_existing else _choose(request)
         own = _record_of(request, choice.point, replaces=replaces)

@@ -161,7 +161,7 @@ def run_import(
     remedy = how_to_complete(is_live=address is not None, replaces=replaces, keeps_existing=keeps_existing)
     try:
         target = nodes_of(target_address(url, only_database))
-        refuse_standby(target[0], "import", warn)
+        refuse_standby(target[0], "import")
         unsupported = Unsupported(print_error, skips=skips_unsupported)
         on_incomplete = warn if allows_incomplete else refuse_incomplete
         job = Import(target, unsupported, replaces, keeps_existing, only_database, tally, tunables, on_incomplete)

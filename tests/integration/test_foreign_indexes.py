@@ -220,8 +220,22 @@ def test_an_import_that_cannot_check_for_evictions_does_not_begin(target: Wire, 
     target("ACL SETUSER limited reset on >secret ~* +@all -info -exists")
     assert "the user there needs +info" in run(file, SKIP, login="limited:secret@", status=1)
     assert target("DBSIZE") == 0
+
+
+def test_a_user_who_cannot_read_the_position_relies_on_info_or_is_refused(target: Wire, run: Run, file: Path) -> None:
+    target("ACL SETUSER limited reset on >secret ~* +@all -get -exists -info")
+    assert "cannot tell whether" in (output := run(file, SKIP, login="limited:secret@", status=1))
+    assert "is a standby" in output
     target("ACL SETUSER limited +info")
-    assert "is a standby, because `EXISTS" in run(file, SKIP, login="limited:secret@")
+    assert "standby" not in run(file, SKIP, login="limited:secret@")
+
+
+def test_the_position_in_an_export_of_a_standby_is_not_imported(target: Wire, run: Run, file: Path) -> None:
+    target("MSET respkv:standby position key value")
+    run(file, "--replace", command="export")
+    target("SET respkv:standby promoted")
+    run(file, "--replace")
+    assert target("GET respkv:standby") == b"promoted"
 
 
 def test_a_standby_is_refused(target: Wire, run: Run, file: Path) -> None:

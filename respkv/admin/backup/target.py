@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container
+from collections.abc import Collection, Container
 from typing import Final
 
 from respkv.acl.standby import POSITION_KEY, PROMOTED
 from respkv.admin.backup.restoring import Contents, RestoreScope
 from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
 from respkv.admin.client import Address, ClientError, error_code
-from respkv.admin.overview import gather
+from respkv.admin.overview import gather, query_node
 from respkv.admin.transfer.definitions import by_name
 from respkv.admin.transfer.pipeline import ReadingPipeline, checked
 from respkv.admin.transfer.source import is_cluster
@@ -65,19 +65,21 @@ def check_target(
                 )
 
 
-def refuse_standby(target: Address, verb: str, warn: Callable[[str], None]) -> None:
-    """Raises ClientError if `target` is a standby, which a restore or an import would make differ from its source."""
+def refuse_standby(target: Address, verb: str) -> None:
+    """Raises ClientError if `target` may be a standby, which must not differ from its source."""
     with ReadingPipeline(target) as server:
-        reply, value = server.ask([("EXISTS", POSITION_KEY), ("GET", POSITION_KEY)])
+        value = server.ask([("GET", POSITION_KEY)])[0]
     key = POSITION_KEY.decode()
-    if reply == 1 and value != PROMOTED:
+    if error_code(value) in ("NOPERM", "MOVED"):
+        if (read_only := query_node(target).info.get("standby_read_only")) is None:
+            raise ClientError(f"cannot tell whether {target} is a standby, because `GET {key}` fails: {value}")
+        is_standby = read_only == "1"
+    else:
+        is_standby = checked(value) not in (None, PROMOTED)
+    if is_standby:
         raise ClientError(
             f"{target} is a standby; {verb} into its source, or promote it with `SET {key} {PROMOTED.decode()}`"
         )
-    if error_code(reply) in ("NOPERM", "MOVED"):
-        warn(f"cannot tell whether {target} is a standby, because `EXISTS {key}` fails: {reply}")
-    else:
-        checked(reply)
 
 
 def check_standby(target: Address, scope: RestoreScope, histories: Container[str]) -> None:
