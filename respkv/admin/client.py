@@ -176,8 +176,8 @@ class Address:
         return replace(self, tls=tls, tls_options=options)
 
     def of_node(self, config: Config) -> Address:
-        """Returns this address of a local node, with TLS if the port is its `tls-port`. Raises ConfigError."""
-        if config.tls_port != self.port:
+        """Returns this address of a local node, with TLS if the port is a TLS port. Raises ConfigError."""
+        if self.port not in (config.tls_port, config.tls_cluster_port):
             return self
         address = self.with_node_tls(config)
 

@@ -27,6 +27,7 @@ from respkv.admin.client import Address
 from respkv.admin.concurrency import SAMPLES_MAX
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
+from respkv.config import ConfigError
 from respkv.suggestions import complete
 
 _App = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
@@ -61,7 +62,7 @@ def with_dashboard(
         node: this node's client address.
         remote_refusal: returns why a visitor from another machine is not served, or None. It is told if they use HTTPS.
         has_password: whether the default user needs a password.
-        addresses: returns the addresses at which to query this node, in order of preference.
+        addresses: returns the addresses at which to query this node, in order of preference. Raises ConfigError.
     """
     page = (files(__package__) / "page.html").read_text()
     samples = threading.Semaphore(SAMPLES_MAX)
@@ -95,6 +96,8 @@ def with_dashboard(
             return respond(start, "503 Service Unavailable", "text/plain", "the dashboard is busy with other visitors")
         try:
             sample = _sample([_as_user(each, authorization) for each in addresses()])
+        except ConfigError as problem:
+            return respond(start, "503 Service Unavailable", "text/plain", f"{problem.option} is unusable: see the log")
         finally:
             samples.release()
         error = _failure(sample)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from respkv import errors
@@ -25,17 +24,20 @@ if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIEnvironment
 
 
-def _own_addresses(config: Config) -> list[Address]:
-    """Returns the node's standalone ports, TLS first, so that a visitor's password reaches other nodes encrypted.
+def own_addresses(config: Config, *, has_peers: bool) -> list[Address]:
+    """Returns the addresses at which the dashboard queries this node, in order of preference. Raises ConfigError.
 
-    The plain port remains for a node whose certificate is not valid for client authentication.
+    The other nodes are queried in the same way, with the visitor's password. So only a node without peers falls back
+    from TLS to its plain port, for example because its certificate is not valid for client authentication.
     """
-    plain = Address.local(config.bind_addresses[0], config.port)
-    if config.tls_port:
-        with suppress(ConfigError):  # the files have changed since the node loaded them
-            secure = Address.local(config.bind_addresses[0], config.tls_port).of_node(config)
-            return [secure] if secure == plain else [secure, plain]
-    return [plain]
+    host, tls_port = config.bind_addresses[0], config.tls_port or config.tls_cluster_port
+    plain = [] if tls_port and (has_peers or tls_port == config.port) else [Address.local(host, config.port)]
+    try:
+        return [Address.local(host, tls_port).of_node(config), *plain] if tls_port else plain
+    except ConfigError:  # the files have changed since the node loaded them
+        if not plain:
+            raise
+        return plain
 
 
 def remote_refusal(access: Access, config: Config, *, is_https: bool) -> str | None:
@@ -87,7 +89,7 @@ class Endpoint:
             Address.local(config.bind_addresses[0], config.port),
             remote_refusal=lambda is_https: remote_refusal(sources.access, sources.config.config, is_https=is_https),
             has_password=lambda: not sources.access.without_password,
-            addresses=lambda: _own_addresses(sources.config.config),
+            addresses=lambda: own_addresses(sources.config.config, has_peers=len(sources.router.topology.nodes) > 1),
         )
         self._app = with_probes(dashboard, loop, sources.readiness)
         self._connections_max = connections_max

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from respkv.admin.client import Address
@@ -9,7 +11,8 @@ from respkv.admin.concurrency import SAMPLES_MAX
 from respkv.admin.dashboard import with_dashboard
 from respkv.config import Config
 from respkv.server.auth.access import Access
-from respkv.server.metrics.endpoint import remote_refusal
+from respkv.server.metrics.endpoint import own_addresses, remote_refusal
+from tests.support.certificates import Authority
 from tests.support.clock import stopped_clock
 
 
@@ -90,6 +93,30 @@ def test_a_password_in_clear_text_from_another_machine_is_neither_used_nor_asked
 def test_a_certificate_that_https_has_checked_admits_a_remote_visitor() -> None:
     config = Config(bind="0.0.0.0", protected_mode=False, tls_port=6379)
     assert remote_refusal(Access.without_clients(config, stopped_clock()), config, is_https=True) is None
+
+
+@pytest.mark.parametrize("option", ["tls_port", "tls_cluster_port"])
+@pytest.mark.parametrize("has_peers", [True, False])
+def test_a_failure_of_tls_never_sends_the_password_to_peers_in_clear_text(
+    option: str, has_peers: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(address: Address) -> dict[str, object]:
+        tried.append((address.port, address.tls is not None))
+        return {"nodes": [{"error": "cannot connect"}], "warnings": []}
+
+    monkeypatch.setattr("respkv.admin.dashboard.Watcher", lambda address: address)
+    monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", fail)
+    authority, tried, statuses = Authority(tmp_path), [], []
+    certificate, key = authority.issue("node", "localhost")
+    config = Config(tls_cert_file=certificate, tls_key_file=key, tls_ca_cert_file=authority.file, **{option: 6380})
+    node = Address("127.0.0.1", config.port)
+    app = with_dashboard(None, node, lambda _: None, lambda: True, lambda: own_addresses(config, has_peers=has_peers))
+    for _ in range(2):
+        request = {"PATH_INFO": "/overview", "REMOTE_ADDR": "127.0.0.1"} | LOGIN
+        app(request, lambda line, _headers: statuses.append(line[:3]))
+        key.unlink(missing_ok=True)
+    assert tried == [(6380, True)] + [(6379, False)] * (0 if has_peers else 2)
+    assert statuses == ["200", "503" if has_peers else "200"]
 
 
 def test_only_a_few_samples_are_taken_at_a_time(monkeypatch) -> None:
