@@ -10,7 +10,7 @@ import os
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.acl.users import UsersError
 from respkv.config import Config, ConfigError
-from respkv.config.advice import secret_warnings
+from respkv.config.advice import secret_mistakes, secret_warnings
 from respkv.fileio.disk import make_directory
 from respkv.net import tls
 from respkv.server.auth.access import Access
@@ -45,7 +45,13 @@ def _owner_warnings(config: Config) -> dict[str, str]:
 
 
 def check_users(config: Config) -> None:
-    """Raises ConfigError if the configured users are invalid, or need no password although a variable holds one."""
+    """Raises ConfigError if the configured users are invalid, or if a variable's password has not reached them."""
+    for option in sorted(secret_mistakes(config).keys() & {"requirepass", "user", "sentinel-password"}):
+        raise ConfigError(
+            option,
+            "a password looks like a variable that was not expanded, and anyone could guess that text. respkv expands"
+            f" no variables, so write the value, or use {option}-file. If the text is the password, change it first",
+        )
     try:
         access = Access.without_clients(config, SYSTEM_CLOCK)
     except UsersError as error:

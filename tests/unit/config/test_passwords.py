@@ -188,12 +188,17 @@ def test_other_variables_are_not_taken_for_passwords() -> None:
 @pytest.mark.parametrize(
     "text", ["${REDIS_PASSWORD}", "${PW:-x}", "$(REDIS_PASSWORD)", "$PASSWORD", "{{ .Values.pw }}"]
 )
-@pytest.mark.parametrize("name", ["requirepass", "user", "cluster.secret"])
-def test_an_unexpanded_variable_is_reported_at_the_start(tmp_path: Path, name: str, text: str) -> None:
+@pytest.mark.parametrize("name", ["requirepass", "user", "sentinel-password"])
+def test_a_node_refuses_an_unexpanded_variable_as_a_password(name: str, text: str) -> None:
     value = f"alice on >{text} +@all" if name == "user" else text
-    warning = preflight.warnings(load(environ={options()[name].variable: value}, flags={"dir": str(tmp_path)}))[name]
-    assert "not expanded" in warning
-    assert text not in warning
+    with pytest.raises(ConfigError, match=f"{name}: .* not expanded") as refused:
+        preflight.check_users(load(environ={options()[name].variable: value}))
+    assert text not in str(refused.value)
+
+
+def test_an_unexpanded_variable_as_the_secret_is_reported_at_the_start(tmp_path: Path) -> None:
+    config = load(environ={"RESPKV_CLUSTER_SECRET": "${SECRET}"}, flags={"dir": str(tmp_path)})
+    assert "not expanded" in preflight.warnings(config)["cluster.secret"]
 
 
 @pytest.mark.parametrize("password", ["pa$$WORD", "$2b$12$abcdef", "#x9$AB{1}", "$ecret"])
