@@ -8,7 +8,7 @@ from respkv.reply import RespError
 from respkv.shard.protocol.cross_shard import asks_for_coordinator, unavailable_cause
 from respkv.shard.protocol.runs import QUERY_RUNNING
 
-# As 0.8.0 sends them, with `x` for each variable part. Earlier releases send the same texts or lack the error.
+# As 0.9.0 sends them, with `x` for each variable part. Earlier releases send the same texts or lack the error.
 RELEASED = {
     "UNKNOWN_COMMAND": "unknown command x",
     "UNKNOWN_SUBCOMMAND": "unknown subcommand 'x'. Try x HELP.",
@@ -34,6 +34,7 @@ RELEASED = {
     "DUPLICATE_FIELD": "Duplicate field in schema - x",
     "NO_SUCH_ALIAS": "Alias does not exist",
     "NO_SUCH_INDEX": "x: no such index",
+    "AGGREGATION_LIMIT": "The aggregation exceeds the limit of x; x",
     "FILTER_FULL": "non scaling filter is full",
 }
 
