@@ -122,7 +122,7 @@ def _flushes_of(moment: Moment) -> Iterator[Event]:
     flushes = [each for each in moment.writes if each.cleared]
     is_whole = moment.shard_count == 1 or any(each.is_intent for each in flushes)
     databases: dict[int | None, set[int]] = {}
-    for each in flushes:  # a shard that several FLUSHDB have emptied looks as after a FLUSHALL, so databases prevail
+    for each in flushes:  # up to 0.9.0, several FLUSHDB that empty a shard look like a FLUSHALL, so databases prevail
         databases.setdefault(None if is_whole else each.shard, set()).update(flushed_databases(each.columns) or ())
     for shard, numbers in databases.items():
         yield from (Event("flushed", each, shard=shard) for each in (sorted(numbers) if numbers else (None,)))

@@ -119,3 +119,14 @@ def test_a_flush_that_deleted_nothing_is_not_reported_as_undone(site, capsys):
     site.databases[1].flushdb()
     site.undo(status=1)
     assert "that flush deleted no selected key" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_several_flushdb_that_empty_the_only_shard_are_archived_with_their_databases():
+    with archived(shards=1) as (sim, archiver):
+        call = sim.connect("a")
+        call.pipeline("SELECT 1", "SET key 1", "SELECT 2", "SET key 2")
+        call.pipeline("MULTI", "FLUSHDB", "SELECT 1", "FLUSHDB", "SELECT 3", "FLUSHDB", "EXEC")
+        call.pipeline("MULTI", "FLUSHALL", "FLUSHDB", "EXEC")
+        archiver.catch_up(2)
+        assert [flush.databases for _, flush in flushes_of(Catalog.read(archiver.archive))] == [(1, 2, 3), None]
