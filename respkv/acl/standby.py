@@ -1,6 +1,6 @@
 """Which commands a standby refuses with READONLY. `respkv.admin.standby` defines the terms of a standby.
 
-A standby's *protection* is the field of its position that says what only the archive follower may write.
+A standby's *read-only scope* is the field of its position that says what only the archive follower may write.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from respkv.commands.core.table import Spec
 
 POSITION_KEY: Final = b"respkv:standby"
 PROMOTED: Final = b"promoted"
-"""The value that an operator stores in place of the position, to end the protection and keep archive followers away."""
+"""The value that an operator stores in place of the position, to allow writes and keep archive followers away."""
 
 _REPLACING_POSITION: Final = frozenset(("set", "del", "unlink"))
 
 
-class Protection(msgspec.Struct, frozen=True):
+class ReadOnlyScope(msgspec.Struct, frozen=True):
     """What clients may not write. A `database` or `pattern` of None selects all.
 
     Attributes:
@@ -36,7 +36,7 @@ class Protection(msgspec.Struct, frozen=True):
     with_indexes: bool
 
     def forbids(self, spec: Spec, args: Sequence[bytes], database: int) -> bool:
-        """Whether a command in `database` may change what is protected. A script's calls are checked one by one."""
+        """Whether a command in `database` may change what is read-only. A script's calls are checked one by one."""
         if spec.name == "debug":
             return args[1].upper() == b"POPULATE" and self._covers_database(database)
         if "write" not in spec.flags:
@@ -62,13 +62,13 @@ class Protection(msgspec.Struct, frozen=True):
 
 
 class _Position(msgspec.Struct):
-    protection: Protection | None = None
+    read_only: ReadOnlyScope | None = None
 
 
-def protection_in(position: bytes | None) -> Protection | None:
-    """Returns the protection in a value of `POSITION_KEY`, which may be anything."""
+def read_only_scope_in(position: bytes | None) -> ReadOnlyScope | None:
+    """Returns the read-only scope in a value of `POSITION_KEY`, which may be anything."""
     try:
-        return msgspec.json.decode(position or b"", type=_Position).protection
+        return msgspec.json.decode(position or b"", type=_Position).read_only
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
 

@@ -65,12 +65,12 @@ class ResetRequests:
         self._is_busy = True
         disabled: list[bytes] = []
 
-        def edit(users: Users) -> tuple[Users, Reply]:
+        def transform(users: Users) -> tuple[Users, Reply]:
             blank = (name for name, user in users.items() if user.effect == User(name).effect)
             disabled[:] = [name for name in blank if name not in configured] if self._access.is_unreadable else ()
             return Users({**users, **configured}), OK
 
-        self._shared_users.change(edit, lambda reply: self._on_reply(configured, disabled, reply), salvages=True)
+        self._shared_users.change(transform, lambda reply: self._on_reply(configured, disabled, reply), salvages=True)
 
     def _is_requested(self) -> bool:
         try:

@@ -18,7 +18,7 @@ from respkv.fileio.disk import Disk
 from respkv.fileio.finding import Finding
 from respkv.node.identity import manifest, stamps
 from respkv.raft import identity
-from respkv.server.auth import baseline, users_file
+from respkv.server.auth import digest_file, users_file
 from respkv.shard.replica import shard_count
 
 
@@ -53,4 +53,9 @@ def _stored_twice(directory: Path) -> list[Path]:
 
 def _disposable(directory: Path) -> list[Path]:
     owners = [path for path in sorted(directory.glob(f"shard-*/{stamps.NAME}")) if not path.parent.suffix]
-    return [directory / "journal" / "archivers", directory / "journal" / "standby", directory / baseline.NAME, *owners]
+    return [
+        directory / "journal" / "archivers",
+        directory / "journal" / "standby",
+        directory / digest_file.NAME,
+        *owners,
+    ]

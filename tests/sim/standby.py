@@ -31,10 +31,10 @@ EXEC = hiredis.pack_command(("EXEC",))
 
 
 @pytest.fixture
-def unprotected(monkeypatch: pytest.MonkeyPatch) -> None:
+def writable_standby(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets a test change the standby, as a loss of data would, or a client of Redis."""
-    monkeypatch.setattr(StandbyNodes, "protection_of", lambda *_: None)
-    monkeypatch.setattr(StandbyNodes, "unprotected", lambda _: "")
+    monkeypatch.setattr(StandbyNodes, "read_only_scope_of", lambda *_: None)
+    monkeypatch.setattr(StandbyNodes, "writable_node", lambda _: "")
 
 
 class Recording:

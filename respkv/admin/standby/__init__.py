@@ -12,7 +12,7 @@ or Valkey. `respkv.admin.backup` defines the terms of archives.
 - A *check* compares the standby's settings, key names and definitions with the mirror. The *final check* precedes the
   state `stopped`. A *difference* is something that the standby is known to lack or to have in excess.
 - A *resynchronization* is a first copy into a standby that has data. It also deletes what the mirror lacks.
-- A *promotion* replaces the position, which ends the standby's protection (`respkv.acl.standby`) from other writers.
+- A *promotion* replaces the position, which lets clients write to the read-only scope (`respkv.acl.standby`).
 
 | Module | Job |
 | --- | --- |

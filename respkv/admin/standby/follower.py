@@ -56,8 +56,8 @@ _GAP_REMEDY: Final = (
 _HEARTBEAT_S: Final = 1.0  # the position is written at least this often, to keep a second archive follower away
 _SILENCE_S: Final = 5.0
 _RETRY_S: Final = 1.0
-_PROTECTION_POLL_S: Final = 0.02
-_PROTECTION_S: Final = 20.0
+_READ_ONLY_POLL_S: Final = 0.02
+_READ_ONLY_S: Final = 20.0
 _STOP_S: Final = 20.0
 _PROGRESS_EVERY_S: Final = 10.0
 
@@ -208,7 +208,7 @@ class ArchiveFollower:
             indexes_to_drop(self._standby, self._scope)  # fails before anything is changed
         self._standby.is_checked = False
         self._commit([], replace(self._position, state="following", problem="", is_resyncing=self._resyncs))
-        self._wait_for_protection()
+        self._wait_until_read_only()
         copies = self._resyncs or not self._position.time_us
         log.info("standby_copying" if copies else "standby_resuming", time=format_time(point.time_us))
         if self._difference and not copies:
@@ -233,14 +233,14 @@ class ArchiveFollower:
             self._send_updates(tail, Moments(replay.states))
             self._stop()
 
-    def _wait_for_protection(self) -> None:
+    def _wait_until_read_only(self) -> None:
         """No check compares values, so none would notice a client's write to a key that has been copied."""
-        deadline = self._clock.now() + _PROTECTION_S
-        while node := self._nodes.unprotected():
+        deadline = self._clock.now() + _READ_ONLY_S
+        while node := self._nodes.writable_node():
             if self._clock.now() >= deadline:
                 raise StandbyError(f"node {node} of the target does not refuse writes; check `respkv status` there")
             self._beat()
-            self._pause(_PROTECTION_POLL_S)
+            self._pause(_READ_ONLY_POLL_S)
 
     def _open_archive(self) -> tuple[Point, Tail]:
         """Returns the point at which to build the mirror, and the log from there on."""
@@ -386,8 +386,8 @@ class ArchiveFollower:
             self._pause(0)
 
     def _commit(self, writes: list[Packed], position: StandbyPosition) -> bool:
-        protection = self._nodes.protection_of(self._scope) or position.protection  # a failure may precede any check
-        position = replace(position, difference=self._difference, protection=protection)
+        read_only = self._nodes.read_only_scope_of(self._scope) or position.read_only  # a failure may precede any check
+        position = replace(position, difference=self._difference, read_only=read_only)
         has_replies = self._standby.commit(writes, position)
         if self._difference and not self._position.difference:  # only now is it clear that the position was current
             log.error("standby_differs", problem=self._difference)

@@ -1,10 +1,10 @@
-"""Reads the settings, eviction counters, clocks and protection of a standby's nodes from INFO."""
+"""Reads the settings, eviction counters, clocks and read-only state of a standby's nodes from INFO."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from respkv.acl.standby import Protection
+from respkv.acl.standby import ReadOnlyScope
 from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.client import parse_info
 from respkv.admin.overview import NodeStatus
@@ -35,13 +35,13 @@ class StandbyNodes:
         """Returns the time by the standby's fastest clock."""
         return int((self._clock.now() + max(self._offsets_s.values())) * 1000)
 
-    def protection_of(self, scope: RestoreScope) -> Protection | None:
-        """Returns the protection for the position, unless the standby is Redis. It needs an earlier `check`."""
+    def read_only_scope_of(self, scope: RestoreScope) -> ReadOnlyScope | None:
+        """Returns the read-only scope for the position, unless the standby is Redis. It needs an earlier `check`."""
         if self._history is None:
             return None
-        return Protection(self._history, scope.database, scope.pattern, scope.with_functions, scope.with_indexes)
+        return ReadOnlyScope(self._history, scope.database, scope.pattern, scope.with_functions, scope.with_indexes)
 
-    def unprotected(self) -> str:
+    def writable_node(self) -> str:
         """Returns a node that does not refuse writes yet. It returns "" also if any server is unable to."""
         infos = [node.info for node in self._read(with_peers=True)]
         if not all("standby_read_only" in info for info in infos):

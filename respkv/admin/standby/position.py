@@ -10,7 +10,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from respkv.acl.standby import POSITION_KEY, Protection
+from respkv.acl.standby import POSITION_KEY, ReadOnlyScope
 from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.backup.times import format_time
 
@@ -34,7 +34,7 @@ class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
         is_checked: see `StandbyConnection`.
         is_resyncing: a resynchronization has begun, and the next archive follower must complete it.
         ahead_ms: by shard, the most that its time has been ahead since the last copy began, unless that is 0.
-        protection: makes a respkv standby refuse other writers. Releases up to 0.9.0 ignore and omit it.
+        read_only: makes a respkv standby refuse other writers. Releases up to 0.9.0 ignore and omit it.
         nonce: makes each stored position unique, so that its writer can tell whether its transaction was applied.
     """
 
@@ -52,7 +52,7 @@ class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
     timeline: int
     scope: RestoreScope
     ahead_ms: dict[int, int] = {}
-    protection: Protection | None = None
+    read_only: ReadOnlyScope | None = None
     nonce: str = ""
 
     @property

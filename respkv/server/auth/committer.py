@@ -1,4 +1,4 @@
-"""Commits the edits of a node's configuration (`respkv.server.auth.edits`), and keeps its baseline up to date."""
+"""Commits the edits of a node's configuration (`respkv.server.auth.edits`), and updates its digest file."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Callable
 import structlog
 
 from respkv.reply import OK, Reply
-from respkv.server.auth.baseline import Baseline, State
+from respkv.server.auth.digest_file import DigestFile, State
 from respkv.server.auth.in_force import UsersInForce
 from respkv.system.threads import Worker
 
@@ -21,9 +21,9 @@ Commit = Callable[[Callable[[Reply], None]], None]
 
 
 class EditCommitter:
-    def __init__(self, users: UsersInForce, baseline: Baseline, worker: Worker, commit: Commit) -> None:
+    def __init__(self, users: UsersInForce, digest_file: DigestFile, worker: Worker, commit: Commit) -> None:
         self._users = users
-        self._baseline = baseline
+        self._digest_file = digest_file
         self._worker = worker
         self._commit = commit
         self._written: State | None = None
@@ -31,11 +31,11 @@ class EditCommitter:
         self._has_failed = self._is_committing = False
 
     def start(self) -> None:
-        """Finds and enforces the edits. The baseline is written at once, so that no crash can hide a later edit."""
-        state = self._baseline.compare(self._users.configured.settings)
+        """Finds and enforces the edits. The digests are written at once, so that no crash can hide a later edit."""
+        state = self._digest_file.compare(self._users.configured.parts)
         self._users.begin_edits(state)
-        with contextlib.suppress(OSError):  # `write_baseline` tries again, and logs a failure
-            self._baseline.write(state)
+        with contextlib.suppress(OSError):  # `write_digests` tries again, and logs a failure
+            self._digest_file.write(state)
             self._written = state
 
     def tick(self) -> None:
@@ -51,19 +51,19 @@ class EditCommitter:
             self._users.end_edits(edits)
 
     @property
-    def must_write_baseline(self) -> bool:
+    def must_write_digests(self) -> bool:
         return self._written != self._users.edit_state and not self._writing.locked()
 
-    async def write_baseline(self) -> None:
-        """Brings the baseline up to date. A failure is only logged, so that a full disk cannot block a revocation."""
+    async def write_digests(self) -> None:
+        """Updates the digest file. A failure is only logged, so that a full disk cannot block a revocation."""
         async with self._writing:
             if (state := self._users.edit_state) == self._written:
                 return
             try:
-                await self._worker.run(functools.partial(self._baseline.write, state))
+                await self._worker.run(functools.partial(self._digest_file.write, state))
             except OSError:
                 if not self._has_failed:
-                    log.exception("users_file_not_written", file=str(self._baseline.file))
+                    log.exception("users_file_not_written", file=str(self._digest_file.file))
                 self._has_failed = True
             else:
                 self._written, self._has_failed = state, False

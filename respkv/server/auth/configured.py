@@ -1,7 +1,7 @@
 """The users that a node's configuration defines.
 
-A *setting* is a part of that definition that is edited as a whole: `requirepass`, the credentials of a user, or its
-permissions. An option (`requirepass`, `user` or `aclfile`) is *overridden* if its users are not those in force.
+A *part* of that definition is edited as a whole: `requirepass`, the credentials of a user, or its permissions.
+An option (`requirepass`, `user` or `aclfile`) is *overridden* if its users are not those in force.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ class ConfiguredUsers:
 
     Attributes:
         users: those in `user` or `aclfile`. It has `default` only if they define that user.
-        settings: the value of each setting. It is replaced, and never modified.
+        parts: the value of each part. It is replaced, and never modified.
     """
 
     def __init__(self, live: Live) -> None:
         self._live = live
-        self.settings: dict[bytes, bytes] = {}
+        self.parts: dict[bytes, bytes] = {}
         self.note_requirepass()
         config = live.config
         if config.aclfile is None:
@@ -46,9 +46,9 @@ class ConfiguredUsers:
 
     def note_requirepass(self) -> None:
         """Takes the current `requirepass` as the configured one. After CONFIG SET alone, it is not."""
-        self.settings = {setting: value for setting, value in self.settings.items() if setting != REQUIREPASS}
+        self.parts = {part: value for part, value in self.parts.items() if part != REQUIREPASS}
         if password := self._live.config.requirepass:
-            self.settings[REQUIREPASS] = password.encode("utf-8", "surrogateescape")
+            self.parts[REQUIREPASS] = password.encode("utf-8", "surrogateescape")
 
     def read_file(self, path: Path) -> None:
         """Reads the users from the ACL file. Raises UsersError if it is unreadable or invalid."""
@@ -62,11 +62,11 @@ class ConfiguredUsers:
         """Takes the users from the content of an ACL file. Raises UsersError."""
         undefined = User(DEFAULT)
         users = Users.from_text(text, source, undefined, every_channel=self.every_channel).without_user(undefined)
-        self.settings = {setting: value for setting, value in self.settings.items() if setting == REQUIREPASS}
+        self.parts = {part: value for part, value in self.parts.items() if part == REQUIREPASS}
         # Not `describe_permissions`, whose text changes with the commands of a release and would look like an edit.
         for name, permissions in permissions_as_written(text).items():
-            self.settings[CREDENTIALS + name] = users[name].describe_credentials()
-            self.settings[PERMISSIONS + name] = permissions
+            self.parts[CREDENTIALS + name] = users[name].describe_credentials()
+            self.parts[PERMISSIONS + name] = permissions
         password = self._live.config.requirepass
         if password and DEFAULT in users and users[DEFAULT].open:  # as ACL SAVE writes it before a password is set
             users = users.with_user(users[DEFAULT].with_password(password))

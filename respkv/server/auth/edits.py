@@ -1,17 +1,17 @@
 """Applies the edits of a node's configuration to the cluster's users.
 
-An *edit* is a setting (`respkv.server.auth.configured`) that differs from the node's baseline
-(`respkv.server.auth.baseline`). An outdated file therefore changes nothing, and neither does a node without a baseline.
+An *edit* is a part (`respkv.server.auth.configured`) that differs from the node's digest file
+(`respkv.server.auth.digest_file`). So an outdated configuration changes nothing, nor does a node without that file.
 The node enforces its edits from its start, on top of every record that it adopts, until it has committed them.
 
 The same edit is usually made on all nodes, which may restart weeks apart, and a later one must not undo the ACL
 commands of that time. Nor must a node undo them because another one has run ACL SAVE on a file that they share. The
-record therefore starts with a comment for the last edit of each setting, and for each setting of the last ACL SAVE:
+record therefore starts with a comment for the last edit of each part, and for each part of the last ACL SAVE:
 
-    # edit|saved <version of the record> <setting> <SHA-256 of the value>
+    # edit|saved <version of the record> <part> <SHA-256 of the value>
 
-A node skips an edit that matches a comment newer than its baseline. A comment reveals no more than the password hashes
-that were committed or saved with it.
+A node skips an edit that matches a comment newer than its digest file. A comment reveals no more than the password
+hashes that were committed or saved with it.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ class Edits:
     """The edits that this node has yet to commit.
 
     Attributes:
-        pending: the edited settings.
-        since: the version of the record at the baseline, or None until a node's first start has seen the record.
+        pending: the edited parts.
+        since: the record's version when the digests were last renewed, or None until a first start has seen the record.
     """
 
     def __init__(self, configured: ConfiguredUsers) -> None:
@@ -42,9 +42,9 @@ class Edits:
         self.since: int | None = 0
         self._has_reread = False
 
-    def add(self, settings: frozenset[bytes]) -> None:
+    def add(self, parts: frozenset[bytes]) -> None:
         """Adds the edits that the running node has found by reading its ACL file again."""
-        self.pending, self._has_reread = self.pending | settings, True
+        self.pending, self._has_reread = self.pending | parts, True
 
     def applied(self, stored: Users, record: SystemRecord, local_default: User, password: str) -> Users:
         """Returns `stored`, the users of `record`, with the edits; the same object if they change nothing.
@@ -52,7 +52,7 @@ class Edits:
         `password` is the value of `requirepass`, and `local_default` the `default` user that it defines.
         """
         users, edits = dict(stored), self._not_skipped(record)
-        names = {setting.partition(b":")[2] for setting in edits - {REQUIREPASS}}
+        names = {part.partition(b":")[2] for part in edits - {REQUIREPASS}}
         # Without a record, the users are those that the start has read, which have its edits already.
         for name in names if record.version or self._has_reread else ():
             if name in self._configured.users:
@@ -82,31 +82,30 @@ class Edits:
     def comments(self, record: SystemRecord, saved: frozenset[bytes], *, has_default: bool) -> bytes:
         """Returns the comments for the successor of `record`. `has_default` says whether that defines `default`.
 
-        `saved` has the settings that ACL SAVE has just written or removed, if any.
+        `saved` has the parts that ACL SAVE has just written or removed, if any.
         """
         comments = {key: value for key, value in _comments_in(record).items() if not saved or key[0] != b"saved"}
-        for kind, settings in (b"edit", self.unrecorded(record, has_default=has_default)), (b"saved", sorted(saved)):
-            comments |= {(kind, setting): (record.version + 1, self._digest(setting)) for setting in settings}
+        for kind, parts in (b"edit", self.unrecorded(record, has_default=has_default)), (b"saved", sorted(saved)):
+            comments |= {(kind, part): (record.version + 1, self._digest(part)) for part in parts}
         return b"".join(
-            b"# %b %d %b %b\n" % (kind, version, setting, digest)
-            for (kind, setting), (version, digest) in comments.items()
+            b"# %b %d %b %b\n" % (kind, version, part, digest) for (kind, part), (version, digest) in comments.items()
         )
 
     def unrecorded(self, record: SystemRecord, *, has_default: bool) -> list[bytes]:
         """Returns the edits that `record` lacks. `requirepass` stays out of a record that omits `default`."""
-        return sorted(setting for setting in self._not_skipped(record) if has_default or setting != REQUIREPASS)
+        return sorted(part for part in self._not_skipped(record) if has_default or part != REQUIREPASS)
 
     def _not_skipped(self, record: SystemRecord) -> frozenset[bytes]:
         return self.pending and self.pending - {
-            setting
-            for (_, setting), (version, digest) in _comments_in(record).items()
-            if version > (self.since or 0) and digest == self._digest(setting)
+            part
+            for (_, part), (version, digest) in _comments_in(record).items()
+            if version > (self.since or 0) and digest == self._digest(part)
         }
 
-    def _digest(self, setting: bytes) -> bytes:
-        return sha256(b"%b %b" % (setting, self._configured.settings.get(setting, b""))).hexdigest().encode()
+    def _digest(self, part: bytes) -> bytes:
+        return sha256(b"%b %b" % (part, self._configured.parts.get(part, b""))).hexdigest().encode()
 
 
 def _comments_in(record: SystemRecord) -> dict[tuple[bytes, bytes], tuple[int, bytes]]:
     found = _COMMENT.findall(record.content)
-    return {(kind, setting): (int(version), digest) for kind, version, setting, digest in found}
+    return {(kind, part): (int(version), digest) for kind, version, part, digest in found}

@@ -24,8 +24,8 @@ from respkv.config import Config
 from respkv.config.advice import overridden_warning
 from respkv.config.live import Live
 from respkv.keyspace.system import NONE, SystemRecord
-from respkv.server.auth.baseline import State, differing
 from respkv.server.auth.configured import REQUIREPASS, ConfiguredUsers
+from respkv.server.auth.digest_file import State, differing
 from respkv.server.auth.edits import Edits
 
 log = structlog.get_logger()
@@ -62,25 +62,26 @@ class UsersInForce:
 
     def read_file(self, path: Path) -> Users:
         """Returns the users that ACL LOAD installs. Raises UsersError if the file is unreadable or invalid."""
-        before = self.configured.settings
+        before = self.configured.parts
         self.configured.read_file(path)
-        self._edits.add(differing(before, self.configured.settings))
+        self._edits.add(differing(before, self.configured.parts))
         self._enforce()
         return Users({DEFAULT: self._local_default, **self.configured.users})
 
     def note_saved(self, text: bytes) -> frozenset[bytes]:
-        """Notes that ACL SAVE has written `text`, which is no edit. Returns the settings that the file had or has."""
-        before = self.configured.settings
+        """Notes that ACL SAVE has written `text`, which is no edit. Returns the parts that the file had or has."""
+        before = self.configured.parts
         self.configured.parse(text, "aclfile")
-        self._renew_baseline()
-        return frozenset(before | self.configured.settings) - {REQUIREPASS}
+        self._advance_since()
+        return frozenset(before | self.configured.parts) - {REQUIREPASS}
 
     def note_rewritten(self) -> None:
         """Notes that CONFIG REWRITE has saved `requirepass`, which the next start must not take for an edit."""
         self.configured.note_requirepass()
-        self._renew_baseline()
+        self._advance_since()
 
-    def _renew_baseline(self) -> None:
+    def _advance_since(self) -> None:
+        """Makes the comments in the record so far too old to hide the next edit."""
         if self._edits.since is not None:
             self._edits.since = self.record.version
 
@@ -149,7 +150,7 @@ class UsersInForce:
 
     @property
     def edit_state(self) -> State:
-        return State(self.configured.settings, self._edits.pending, self._edits.since)
+        return State(self.configured.parts, self._edits.pending, self._edits.since)
 
     def begin_edits(self, state: State) -> None:
         """Enforces the edits that this start has found."""
@@ -175,7 +176,7 @@ class UsersInForce:
         if self._edits.pending is not committed:  # the ACL file was read again meanwhile
             return
         if committed:
-            log.info("configured_users_applied", settings=_joined(sorted(committed)))
+            log.info("configured_users_applied", parts=_joined(sorted(committed)))
         if self._edits.since is None:  # nothing tells whether the configuration or the record is the newer one
             self._overridden = self.configured.overridden(self.users)
             for option, names in self._overridden.items():

@@ -47,8 +47,8 @@ from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
-from respkv.server.auth.baseline import Baseline
 from respkv.server.auth.committer import EditCommitter
+from respkv.server.auth.digest_file import DigestFile
 from respkv.server.auth.users_file import read_record, write_record
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import awaited
@@ -63,7 +63,7 @@ USERS_ACK: Final = 41
 
 SHARD: Final = 0
 
-Edit = Callable[[Users], tuple[Users, Reply]]
+Transform = Callable[[Users], tuple[Users, Reply]]
 """An ACL command as a function: takes the current users, and returns the new users and the command's reply.
 
 It returns the same `Users` object if nothing changes. It may raise RespError, and may be called several times.
@@ -120,7 +120,7 @@ class SharedUsers(Service):
         self._is_disk_full = False  # whether that was the cause
         self._needs_file = False
         commit = functools.partial(self.change, lambda users: (users, OK))
-        self._committer = EditCommitter(access, Baseline(file.parent, disk), worker, commit)
+        self._committer = EditCommitter(access, DigestFile(file.parent, disk), worker, commit)
         access.known = False
 
     # -- start and stop
@@ -185,8 +185,8 @@ class SharedUsers(Service):
         if not self._access.known and self._replica_is_authoritative():
             self._mark_known()
         self._committer.tick()
-        if self._committer.must_write_baseline:
-            self._spawn(self._committer.write_baseline())
+        if self._committer.must_write_digests:
+            self._spawn(self._committer.write_digests())
 
     def _replica_is_authoritative(self) -> bool:
         """Returns whether the local replica would have the record if one exists.
@@ -224,31 +224,31 @@ class SharedUsers(Service):
 
     def change(
         self,
-        edit: Edit,
+        transform: Transform,
         answer: Callable[[Reply], None],
         *,
         salvages: bool = False,
         saved: frozenset[bytes] = frozenset(),
     ) -> None:
-        """Applies `edit` to the cluster's users, and calls `answer` with the reply when the outcome is known.
+        """Applies `transform` to the cluster's users, and calls `answer` with the reply when the outcome is known.
 
-        An unreadable record fails the change, unless it `salvages`: `edit` then gets the users that can be read.
-        `saved` has the settings that ACL SAVE has written, which are recorded even if no user changes.
+        An unreadable record fails the change, unless it `salvages`: `transform` then gets the users that can be read.
+        `saved` has the parts that ACL SAVE has written, which are recorded even if no user changes.
         """
-        self._spawn(self._change(edit, answer, salvages, saved))
+        self._spawn(self._change(transform, answer, salvages, saved))
 
-    def answer_after_baseline(self, answer: Callable[[Reply], None]) -> None:
-        """Calls `answer` with OK once the baseline includes the configuration that CONFIG REWRITE has just saved."""
-        self._spawn(self._committer.write_baseline()).add_done_callback(lambda _: answer(OK))
+    def answer_after_digests(self, answer: Callable[[Reply], None]) -> None:
+        """Calls `answer` with OK once the digest file includes the configuration that CONFIG REWRITE has just saved."""
+        self._spawn(self._committer.write_digests()).add_done_callback(lambda _: answer(OK))
 
     async def _change(
-        self, edit: Edit, answer: Callable[[Reply], None], salvages: bool, saved: frozenset[bytes]
+        self, transform: Transform, answer: Callable[[Reply], None], salvages: bool, saved: frozenset[bytes]
     ) -> None:
         reply: Reply = errors.internal()
         try:
             async with asyncio.timeout(self._handle.timeout_s * 2):  # the proposal times out within half of this
-                await self._committer.write_baseline()  # ACL LOAD or SAVE may have changed it
-                reply = await self._try_change(edit, salvages, saved)
+                await self._committer.write_digests()  # ACL LOAD or SAVE may have changed it
+                reply = await self._try_change(transform, salvages, saved)
         except RespError as error:
             reply = error.with_traceback(None)
         except TimeoutError:
@@ -261,14 +261,14 @@ class SharedUsers(Service):
         finally:
             answer(reply)
 
-    async def _try_change(self, edit: Edit, salvages: bool, saved: frozenset[bytes]) -> Reply:
+    async def _try_change(self, transform: Transform, salvages: bool, saved: frozenset[bytes]) -> Reply:
         access = self._access
         while True:
             if access.is_unreadable and not salvages:
                 raise errors.users_unreadable()
             users = access.salvaged_users() if access.is_unreadable else access.users
             try:
-                changed, reply = edit(users)
+                changed, reply = transform(users)
             except RespError:
                 if await self._catch_up():
                     continue

@@ -163,10 +163,10 @@ def acl_setuser(call: Call, access: Access, shared_users: SharedUsers) -> Later:
     name, rules = call.args[2], call.args[3:]
     every_channel = access.configured.every_channel
 
-    def edit(users: Users) -> tuple[Users, Reply]:
+    def transform(users: Users) -> tuple[Users, Reply]:
         return users.with_rules(name, rules, every_channel), OK
 
-    shared_users.change(edit, call.later_exclusive())
+    shared_users.change(transform, call.later_exclusive())
     return LATER
 
 
@@ -180,11 +180,11 @@ def acl_setuser(call: Call, access: Access, shared_users: SharedUsers) -> Later:
 def acl_deluser(call: Call, shared_users: SharedUsers) -> Later:
     names = call.args[2:]
 
-    def edit(users: Users) -> tuple[Users, Reply]:
+    def transform(users: Users) -> tuple[Users, Reply]:
         remaining = users.without(names)
         return (remaining, len(users) - len(remaining)) if len(remaining) < len(users) else (users, 0)
 
-    shared_users.change(edit, call.later_exclusive())
+    shared_users.change(transform, call.later_exclusive())
     return LATER
 
 

@@ -107,10 +107,10 @@ def _set_default_password(call: Call, access: Access, shared_users: SharedUsers,
         access.set_local_password(password)
         return OK
 
-    def edit(users: Users) -> tuple[Users, Reply]:
+    def transform(users: Users) -> tuple[Users, Reply]:
         return users.with_user(users[DEFAULT].with_password(password)), OK
 
-    shared_users.change(edit, call.later_exclusive())
+    shared_users.change(transform, call.later_exclusive())
     return LATER
 
 
@@ -160,7 +160,7 @@ def config_rewrite(call: Call, live: Live, access: Access, shared_users: SharedU
     if "requirepass" not in live.changed:
         return OK
     access.note_rewritten()
-    shared_users.answer_after_baseline(call.later_exclusive())
+    shared_users.answer_after_digests(call.later_exclusive())
     return LATER
 
 

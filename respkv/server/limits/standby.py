@@ -1,15 +1,15 @@
 """Makes a standby refuse the writes of its clients with READONLY, until it is promoted.
 
-The position is the only authority: it holds the protection (`respkv.acl.standby`), and a promotion replaces it. So one
-write ends the protection and displaces the archive follower, in every release. Each node caches the protection, and
+The position is the only authority: it holds the read-only scope (`respkv.acl.standby`), and a promotion replaces it. So
+one write admits clients' writes and displaces the archive follower, in every release. Each node caches the scope, and
 reads the position again through its shard's leader:
 
 | when                                     | so that                                                      |
 | ---------------------------------------- | ------------------------------------------------------------ |
 | the key has changed in the local replica | a cluster notices that it has become a standby               |
-| a peer announces a protection            | nodes without that replica notice too                        |
+| a peer announces a scope                 | nodes without that replica notice too                        |
 | before it refuses a command              | no node refuses a write that was sent after the promotion    |
-| once a second while it is protected      | it does not depend on an announcement of the promotion       |
+| once a second while it is read-only      | it does not depend on an announcement of the promotion       |
 
 The file `journal/standby` keeps the cache across a restart, when the position's shard may be unavailable. A cluster
 without a position reads, writes and sends nothing.
@@ -25,7 +25,7 @@ from typing import Final
 
 import structlog
 
-from respkv.acl.standby import POSITION_KEY, Protection, protection_in
+from respkv.acl.standby import POSITION_KEY, ReadOnlyScope, read_only_scope_in
 from respkv.commands.core.args import database as parse_database
 from respkv.commands.core.table import Spec
 from respkv.config.live import Live
@@ -51,23 +51,23 @@ _READONLY: Final = "READONLY You can't write against a read only replica. This i
 
 
 class StandbyState(Message, tag=42):
-    """The protection that the sender has read, or None once after it has ended."""
+    """The read-only scope that the sender has read, or None once after it has ended."""
 
     since_protocol = 5
 
-    protection: Protection | None
+    read_only: ReadOnlyScope | None
 
 
 class StandbyGuard(Service):
-    """The protection of one node.
+    """One node's cache of the read-only scope, and its checks of commands.
 
     Args:
         histories: returns the history ids that this cluster has or had.
-        on_change: called after `protection` has changed.
+        on_change: called after `read_only` has changed.
 
     Attributes:
-        protection: the one that was last read. It alone applies to scripts and blocked clients, which cannot be held.
-        is_active: there is a `protection`, or a peer has announced one. Every write must then pass `hold` and `check`.
+        read_only: the scope that was last read. It alone applies to scripts and blocked clients, which cannot be held.
+        is_active: `read_only` is set, or a peer has announced a scope. Every write must then pass `hold` and `check`.
     """
 
     messages = (StandbyState,)
@@ -85,8 +85,8 @@ class StandbyGuard(Service):
         on_change: Callable[[], None],
     ) -> None:
         self._file = live.config.dir / "journal" / "standby"
-        self.protection = self._stored = checkedfile.read(self._file, Protection)
-        self.is_active = self.protection is not None
+        self.read_only = self._stored = checkedfile.read(self._file, ReadOnlyScope)
+        self.is_active = self.read_only is not None
         self._live = live
         self._router = router
         self._gate = gate
@@ -96,7 +96,7 @@ class StandbyGuard(Service):
         self._now = clock.now
         self._histories = histories
         self._on_change = on_change
-        self._of_peer: Protection | None = None  # until the next read confirms or refutes it
+        self._of_peer: ReadOnlyScope | None = None  # until the next read confirms or refutes it
         self._version: int | None = None  # of the position's record in the local replica
         self._read_at: float | None = 0.0 if self.is_active else None  # when the next read is due
         self._is_reading = False
@@ -127,21 +127,21 @@ class StandbyGuard(Service):
             raise RespError(_READONLY)
 
     def refusal(self, spec: Spec, args: Sequence[bytes], database: int) -> RespError | None:
-        """Returns the error for a script's call or a blocked command, if `protection` forbids it."""
-        return RespError(_READONLY) if self.protection and self.protection.forbids(spec, args, database) else None
+        """Returns the error for a script's call or a blocked command, if `read_only` forbids it."""
+        return RespError(_READONLY) if self.read_only and self.read_only.forbids(spec, args, database) else None
 
     def forget(self, connection: Connection) -> None:
         self._held.pop(connection, None)
         self._released.discard(connection)
 
     def _forbids(self, session: Session, requests: Sequence[Request]) -> bool:
-        protection, database = self._of_peer or self.protection, session.database
+        read_only, database = self._of_peer or self.read_only, session.database
         count = self._live.config.cluster_databases if session.cluster_view else self._live.config.databases
         for each in requests:
             if each.spec.routing.selects_database:
                 with suppress(RespError):  # SELECT reports the error when it runs
                     database = parse_database(each.args[1], count)
-            elif protection is not None and protection.forbids(each.spec, each.args, database):
+            elif read_only is not None and read_only.forbids(each.spec, each.args, database):
                 return True
         return False
 
@@ -155,9 +155,9 @@ class StandbyGuard(Service):
         self._read_if_due()
 
     def receive(self, _peer: str, message: StandbyState) -> None:
-        if message.protection != self.protection:
+        if message.read_only != self.read_only:
             self._messages += 1
-            self._update(self.protection if message.protection else None, message.protection)
+            self._update(self.read_only if message.read_only else None, message.read_only)
             self._read_soon()
 
     def _read_soon(self) -> None:
@@ -175,15 +175,15 @@ class StandbyGuard(Service):
         self._is_reading = False
         if messages == self._messages:
             if isinstance(reply, list):
-                found = protection_in(reply[0])
+                found = read_only_scope_in(reply[0])
                 self._update(found if found and found.history in self._histories() else None, None)
-                if self.protection is not None:
-                    self._announced.set(StandbyState(0, self.protection))
+                if self.read_only is not None:
+                    self._announced.set(StandbyState(0, self.read_only))
             for connection in held:
                 self._release(connection)
         if self._read_at is not None:
             self._read_soon()
-        elif self.is_active or self._stored != self.protection or not isinstance(reply, list):
+        elif self.is_active or self._stored != self.read_only or not isinstance(reply, list):
             self._read_at = self._now() + _READ_EVERY_S
 
     def _release(self, connection: Connection) -> None:
@@ -193,24 +193,24 @@ class StandbyGuard(Service):
                 self._released.add(connection)
             asyncio.get_running_loop().call_soon(connection.resume, HELD)
 
-    def _update(self, protection: Protection | None, of_peer: Protection | None) -> None:
-        if protection != self.protection:
-            log.info("standby_read_only" if protection else "standby_writable")
-        if protection is None and self.protection is not None:
+    def _update(self, read_only: ReadOnlyScope | None, of_peer: ReadOnlyScope | None) -> None:
+        if read_only != self.read_only:
+            log.info("standby_read_only" if read_only else "standby_writable")
+        if read_only is None and self.read_only is not None:
             self._announced.withdraw()
             # This reaches the shards' leaders before any script that this node now admits.
             self._messenger.broadcast(StandbyState(0, None))
-        is_changed = (protection, of_peer) != (self.protection, self._of_peer)
-        self.protection, self._of_peer, self.is_active = protection, of_peer, bool(protection or of_peer)
+        is_changed = (read_only, of_peer) != (self.read_only, self._of_peer)
+        self.read_only, self._of_peer, self.is_active = read_only, of_peer, bool(read_only or of_peer)
         if is_changed:
             self._on_change()
-        if self._stored != protection:
+        if self._stored != read_only:
             with suppress(OSError):  # such as a full disk; it is tried again after the next read
-                if protection is None:
+                if read_only is None:
                     checkedfile.remove(self._file, self._disk)
                 else:
-                    checkedfile.write(self._file, protection, self._disk)
-                self._stored = protection
+                    checkedfile.write(self._file, read_only, self._disk)
+                self._stored = read_only
 
 
 def _executed(session: Session, request: Request) -> Sequence[Request]:

@@ -130,7 +130,7 @@ def respkv(sources: MetricSources) -> Fields:
         "lua_missing": int(config.enable_scripts and not has_lua()),
         "secret_mistakes": "+".join(f"{option}/{kind}" for option, kind in secret_mistakes(config).items()),
         "overridden_credentials": "+".join(sources.access.overridden()),
-        "standby_read_only": int(sources.standby.protection is not None),
+        "standby_read_only": int(sources.standby.read_only is not None),
         "ready": int(problem is None),
         "not_ready_reason": problem or "",
         **sources.request_latency.info_fields(),

@@ -14,7 +14,7 @@ from respkv.admin.client import ClientError
 from respkv.admin.standby import follower, mirror
 from respkv.admin.standby.position import StandbyError
 from tests.sim.cluster import Sim
-from tests.sim.standby import EXEC, Recording, Standby, unprotected  # noqa: F401 - a fixture
+from tests.sim.standby import EXEC, Recording, Standby, writable_standby  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.slow
 
@@ -103,7 +103,7 @@ def test_another_selection_follower_or_archive_is_refused(standby):
 
 
 @pytest.mark.parametrize(("key", "problem"), [("saved", "has lost its last writes"), ("none", "no longer a standby")])
-@pytest.mark.usefixtures("unprotected")
+@pytest.mark.usefixtures("writable_standby")
 def test_a_position_that_is_rolled_back_or_deleted_ends_the_follower(standby, key, problem):
     def change():
         if len(standby.stages) == 2:
@@ -233,7 +233,7 @@ def test_definitions_follow_the_source():
         assert [*found, str(standby.call.pipeline(*queries))] == replies
 
 
-@pytest.mark.usefixtures("unprotected")
+@pytest.mark.usefixtures("writable_standby")
 def test_a_rejected_definition_stops_it_even_if_the_reply_is_lost(standby):
     def lose_reply(link, data):
         if b"LOAD" in data and faults:
@@ -250,7 +250,7 @@ def test_a_rejected_definition_stops_it_even_if_the_reply_is_lost(standby):
     standby.assert_current()
 
 
-@pytest.mark.usefixtures("unprotected")
+@pytest.mark.usefixtures("writable_standby")
 def test_an_edit_of_a_long_string_that_may_have_failed_unseen_is_repaired():
     def lose_reply(link, data):
         if b"SETRANGE" in data:

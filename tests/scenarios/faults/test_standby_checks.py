@@ -13,9 +13,9 @@ from respkv.admin.standby.position import StandbyError
 from respkv.storage.unreadable import mark
 from tests.sim.archiver import set_clocks
 from tests.sim.cluster import Sim
-from tests.sim.standby import EXEC, Recording, Standby, unprotected  # noqa: F401 - a fixture
+from tests.sim.standby import EXEC, Recording, Standby, writable_standby  # noqa: F401 - a fixture
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("unprotected")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("writable_standby")]
 
 CODE = "#!lua name=lib\nredis.register_function('lib_one', function() return 1 end)"
 DEFINITIONS = [["FUNCTION", "LOAD", CODE], "FT.CREATE index PREFIX 1 doc: SCHEMA tag TAG", "FT.ALIASADD alias index"]

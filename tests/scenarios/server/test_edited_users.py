@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from respkv.server.auth import baseline
+from respkv.server.auth import digest_file
 from tests.sim.cluster import Sim
 
 ADMIN = "admin on >admin ~* &* +@all"
@@ -20,7 +20,7 @@ NEW = (ADMIN, "app on >new ~* +get")
 
 @pytest.fixture(autouse=True)
 def _cheap_digests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(baseline, "_ITERATIONS", 1)
+    monkeypatch.setattr(digest_file, "_ITERATIONS", 1)
 
 
 def admin(sim: Sim, name: str, command: str) -> Any:
@@ -111,7 +111,7 @@ def test_a_first_start_changes_no_user_and_reports_the_difference() -> None:
         assert b"overridden_credentials:\r\n" in admin(sim, "b", "INFO respkv")
 
 
-def test_edits_create_no_record_and_the_baseline_reveals_no_password() -> None:
+def test_edits_create_no_record_and_the_digest_file_reveals_no_password() -> None:
     with Sim(nodes=1, user=OLD, requirepass="first") as sim:
         restart(sim, "a", user=NEW, requirepass="second")
         assert valid(sim, "a", "app old", "app new", "first", "second") == ["app new", "second"]
@@ -119,7 +119,7 @@ def test_edits_create_no_record_and_the_baseline_reveals_no_password() -> None:
         assert admin(sim, "a", "ACL SETUSER monitor") == b"OK"
         restart(sim, "a", requirepass="third")
         assert b"requirepass" not in sim["a"].server.access.record.content
-        stored = (sim["a"].disk.root / baseline.NAME).read_bytes()
+        stored = (sim["a"].disk.root / digest_file.NAME).read_bytes()
         assert b"third" not in stored
         assert sha256(b"third").hexdigest().encode() not in stored
 
@@ -129,7 +129,7 @@ def test_adding_requirepass_closes_a_stored_default_and_removing_it_does_not_ope
     with Sim(nodes=3) as sim:
         assert sim.call("a", "ACL SETUSER default -flushall") == b"OK"
         if is_upgrade:
-            sim.act("b", lambda: sim["b"].disk.unlink(sim["b"].disk.root / baseline.NAME))
+            sim.act("b", lambda: sim["b"].disk.unlink(sim["b"].disk.root / digest_file.NAME))
         for password in ("secret", ""):
             restart(sim, "b", requirepass=password)
             assert all(str(sim.call(name, "GET k")).startswith("NOAUTH") for name in "abc")

@@ -134,7 +134,7 @@ def test_a_node_without_the_position_refuses_after_a_restart_although_it_cannot_
 
 
 @pytest.mark.slow
-def test_the_protection_outlasts_a_failover_and_reaches_absent_nodes_new_nodes_and_new_shards(recording):
+def test_a_standby_is_read_only_after_a_failover_and_on_absent_nodes_new_nodes_and_new_shards(recording):
     with Sim(nodes=3) as sim:
         sim.kill("c")
         sim.run(3)
@@ -201,8 +201,8 @@ def test_a_position_of_release_0_9_or_of_another_cluster_protects_nothing_until_
     with Sim(nodes=1) as sim:
         standby = followed(sim, recording)
         fields = json.loads(standby.call("GET respkv:standby"))
-        copied = {**fields.pop("protection"), "history": "another"}
-        for position in (fields, fields | {"protection": copied}):
+        copied = {**fields.pop("read_only"), "history": "another"}
+        for position in (fields, fields | {"read_only": copied}):
             standby.call(["SET", POSITION_KEY, json.dumps(position)])
             sim.run(0.5)
             assert standby.call("SET k2 2") == b"OK"

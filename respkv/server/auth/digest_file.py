@@ -1,8 +1,8 @@
-"""The *baseline*: digests of a node's settings (`respkv.server.auth.configured`), by which its next start finds edits.
+"""The *digest file*: a digest of each part (`respkv.server.auth.configured`), by which the next start finds edits.
 
-It is the file `configured-users`, in the format of `respkv.fileio.checkedfile`. The data directory need not hold any
-other trace of a configured password, so credentials are digested with salted PBKDF2. An edit that is not committed yet
-has an empty digest, and so is still an edit after a crash, even if it has been reverted meanwhile.
+Its name is `configured-users`, and it has the format of `respkv.fileio.checkedfile`. The data directory need not hold
+any other trace of a configured password, so credentials are digested with salted PBKDF2. An edit that is not committed
+yet has an empty digest, and so is still an edit after a crash, even if it has been reverted meanwhile.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _ITERATIONS_MIN: Final = 2_000
 
 
 class State(NamedTuple):
-    """What a baseline is made from. `pending` and `since` are those of `respkv.server.auth.edits.Edits`."""
+    """What a digest file is made from. `pending` and `since` are those of `respkv.server.auth.edits.Edits`."""
 
-    settings: Mapping[bytes, bytes]
+    parts: Mapping[bytes, bytes]
     pending: frozenset[bytes]
     since: int | None
 
@@ -40,8 +40,8 @@ class _Content(msgspec.Struct, frozen=True):
     digests: dict[bytes, bytes]
 
 
-class Baseline:
-    """The baseline in the data directory `directory`."""
+class DigestFile:
+    """The digest file in the data directory `directory`."""
 
     def __init__(self, directory: Path, disk: Disk) -> None:
         self.file = directory / NAME
@@ -50,32 +50,32 @@ class Baseline:
         self._salt = secrets.token_bytes(16)
         self._digests: dict[tuple[bytes, bytes, int], bytes] = {}
 
-    def compare(self, settings: Mapping[bytes, bytes]) -> State:
-        """Reads the file, and finds the edits in `settings`. There are none without an intact file."""
+    def compare(self, parts: Mapping[bytes, bytes]) -> State:
+        """Reads the file, and finds the edits in `parts`. There are none without an intact file."""
         self._content = content = checkedfile.read(self.file, _Content)
         if content is None:
-            return State(settings, frozenset(), None if settings else 0)
+            return State(parts, frozenset(), None if parts else 0)
         self._salt = content.salt
-        digests = {setting: self._digest(setting, value, content.iterations) for setting, value in settings.items()}
-        return State(settings, differing(content.digests, digests), content.since)
+        digests = {part: self._digest(part, value, content.iterations) for part, value in parts.items()}
+        return State(parts, differing(content.digests, digests), content.since)
 
     def write(self, state: State) -> None:
         """Replaces the file, unless it is up to date. Raises OSError."""
-        count = sum(not setting.startswith(PERMISSIONS) for setting in state.settings)
+        count = sum(not part.startswith(PERMISSIONS) for part in state.parts)
         iterations = max(_ITERATIONS // (count or 1), _ITERATIONS_MIN)
-        digests = {setting: self._digest(setting, value, iterations) for setting, value in state.settings.items()}
+        digests = {part: self._digest(part, value, iterations) for part, value in state.parts.items()}
         content = _Content(self._salt, iterations, state.since, digests | dict.fromkeys(state.pending, b""))
         if content != self._content:
             checkedfile.write(self.file, content, self._disk)
             self._content = content
 
-    def _digest(self, setting: bytes, value: bytes, iterations: int) -> bytes:
-        key = setting, value, 1 if setting.startswith(PERMISSIONS) else iterations
+    def _digest(self, part: bytes, value: bytes, iterations: int) -> bytes:
+        key = part, value, 1 if part.startswith(PERMISSIONS) else iterations
         if key not in self._digests:
-            self._digests[key] = pbkdf2_hmac("sha256", value, self._salt + setting, key[2])
+            self._digests[key] = pbkdf2_hmac("sha256", value, self._salt + part, key[2])
         return self._digests[key]
 
 
 def differing(before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> frozenset[bytes]:
-    """Returns the settings that were added, changed or removed."""
-    return frozenset(setting for setting, _ in before.items() ^ after.items())
+    """Returns the parts that were added, changed or removed."""
+    return frozenset(part for part, _ in before.items() ^ after.items())
