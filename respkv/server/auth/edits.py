@@ -10,8 +10,8 @@ record therefore starts with a comment for the last edit of each part, and for e
 
     # edit|saved <version of the record> <part> <SHA-256 of the value>
 
-A node skips an edit that matches a comment newer than its digest file. A comment reveals no more than the password
-hashes that were committed or saved with it.
+A node skips an edit that matches an `edit` comment newer than its digest file, or any `saved` comment; the next edit of
+its part removes that. A comment reveals no more than the password hashes that were committed or saved with it.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from respkv.acl.users import Users
 from respkv.keyspace.system import SystemRecord
 from respkv.server.auth.configured import CREDENTIALS, PERMISSIONS, REQUIREPASS, ConfiguredUsers
 
+_EDIT: Final = b"edit"
+_SAVED: Final = b"saved"
 _COMMENT: Final = re.compile(rb"^# (edit|saved) (\d{1,20}) (\S+) ([0-9a-f]{64})$", re.MULTILINE)
 
 
@@ -84,9 +86,11 @@ class Edits:
 
         `saved` has the parts that ACL SAVE has just written or removed, if any.
         """
-        comments = {key: value for key, value in _comments_in(record).items() if not saved or key[0] != b"saved"}
-        for kind, parts in (b"edit", self.unrecorded(record, has_default=has_default)), (b"saved", sorted(saved)):
-            comments |= {(kind, part): (record.version + 1, self._digest(part)) for part in parts}
+        comments = {key: value for key, value in _comments_in(record).items() if not saved or key[0] != _SAVED}
+        for part in self.unrecorded(record, has_default=has_default):
+            comments[_EDIT, part] = record.version + 1, self._digest(part)
+            comments.pop((_SAVED, part), None)
+        comments |= {(_SAVED, part): (record.version + 1, self._digest(part)) for part in sorted(saved)}
         return b"".join(
             b"# %b %d %b %b\n" % (kind, version, part, digest) for (kind, part), (version, digest) in comments.items()
         )
@@ -98,8 +102,8 @@ class Edits:
     def _not_skipped(self, record: SystemRecord) -> frozenset[bytes]:
         return self.pending and self.pending - {
             part
-            for (_, part), (version, digest) in _comments_in(record).items()
-            if version > (self.since or 0) and digest == self._digest(part)
+            for (kind, part), (version, digest) in _comments_in(record).items()
+            if (kind == _SAVED or version > (self.since or 0)) and digest == self._digest(part)
         }
 
     def _digest(self, part: bytes) -> bytes:

@@ -81,7 +81,7 @@ class UsersInForce:
         self._advance_since()
 
     def _advance_since(self) -> None:
-        """Makes the comments in the record so far too old to hide the next edit."""
+        """Makes the `edit` comments in the record so far too old to hide the next edit."""
         if self._edits.since is not None:
             self._edits.since = self.record.version
 

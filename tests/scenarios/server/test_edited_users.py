@@ -224,3 +224,24 @@ def test_what_another_node_has_saved_to_a_shared_acl_file_is_not_an_edit(is_runn
         file.write_text(file.read_text().replace(sha256(b"old").hexdigest(), sha256(b"new").hexdigest()))
         restart(sim, "b")
         assert valid(sim, "a") == valid(sim, "b") == ["app new"]
+
+
+def test_config_rewrite_does_not_make_an_edit_of_what_another_node_has_saved(tmp_path: Path) -> None:
+    (aclfile := tmp_path / "users.acl").write_text(f"user {ADMIN}\n")
+    (file := tmp_path / "respkv.toml").touch()
+    with with_record(aclfile=aclfile, file=file) as sim:
+        assert admin(sim, "a", "ACL SAVE") == b"OK"
+        for command in ("ACL SETUSER monitor off", "CONFIG SET requirepass new", "CONFIG REWRITE"):
+            assert admin(sim, "b", command) == b"OK"
+        restart(sim, "b", requirepass="new")
+        assert valid(sim, "b", "monitor monitor", "default other", "new") == ["new"]
+
+
+def test_an_edit_back_to_a_saved_value_applies(tmp_path: Path) -> None:
+    (file := tmp_path / "users.acl").write_text("".join(f"user {user}\n" for user in OLD))
+    with with_record(1, aclfile=file) as sim:
+        assert admin(sim, "a", "ACL SAVE") == b"OK"
+        for users, logins in (NEW, ["app new"]), (OLD, ["app old", "leaver secret"]):
+            file.write_text("".join(f"user {user}\n" for user in users))
+            restart(sim, "a")
+            assert valid(sim, "a") == logins
