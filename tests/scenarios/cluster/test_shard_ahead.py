@@ -20,7 +20,7 @@ from tests.sim.checks import invariants
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.slot_moves import finish_move, hand_over, stage
-from tests.sim.standby import Recording, Standby, unprotected  # noqa: F401 - a fixture
+from tests.sim.standby import Recording, Standby, writable_standby  # noqa: F401 - a fixture
 from tests.sim.storage import trim_logs
 
 pytestmark = pytest.mark.slow
@@ -216,7 +216,7 @@ def test_a_standby_gets_unix_times_in_its_first_copy_and_in_updates():
         assert ttls(sim, reads) == after(sim.world.now - recorded[0], recorded[1])
 
 
-@pytest.mark.usefixtures("unprotected")
+@pytest.mark.usefixtures("writable_standby")
 def test_the_check_of_a_standby_permits_a_key_to_expire_as_much_earlier_as_its_shard_has_run_slow(monkeypatch):
     def first(sim):
         put_ahead(sim, 0, 1)
