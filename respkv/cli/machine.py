@@ -29,7 +29,7 @@ from respkv.cli.output import print_error, suggest_node
 from respkv.cli.process import running_pid
 from respkv.cli.supervisor import is_port_in_use
 from respkv.config import Config, ConfigError, load, options
-from respkv.config.example import NEW_SECRET_NEEDED, has_guessable_secret
+from respkv.config.guessable import NEW_SECRET_NEEDED, has_guessable_secret
 from respkv.config.machine import FILE, PROCESSES_MAX, Machine, check_ports, process_environment
 from respkv.config.tree import SHARDS_MAX
 from respkv.fileio.disk import make_directory

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from respkv.config.example import PLACEHOLDER, SECRET_LENGTH_MIN, is_example_secret, weakness
+from respkv.config.guessable import PLACEHOLDER, SECRET_LENGTH_MIN, is_example_secret, weakness
 from respkv.config.tree import Config, options
 
 _REMEDIES: Final = {

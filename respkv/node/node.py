@@ -27,7 +27,7 @@ from respkv.cluster.addresses import Addresses
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError
-from respkv.config.example import FOUNDING_REFUSED
+from respkv.config.guessable import FOUNDING_REFUSED
 from respkv.config.live import Live
 from respkv.fileio.disk import is_out_of_space
 from respkv.histogram import Histogram

@@ -21,7 +21,7 @@ import structlog
 from respkv.address import is_loopback
 from respkv.cluster import map_store
 from respkv.config import Config
-from respkv.config.example import is_example_secret
+from respkv.config.guessable import is_example_secret
 from respkv.net import resolver
 
 log = structlog.get_logger()

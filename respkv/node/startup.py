@@ -25,7 +25,7 @@ from respkv.cluster.map_store import MapStore, StoredMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config, ConfigError
 from respkv.config.advice import cluster_warnings
-from respkv.config.example import NEW_SECRET_NEEDED, is_example_secret, may_bootstrap
+from respkv.config.guessable import NEW_SECRET_NEEDED, is_example_secret, may_bootstrap
 from respkv.fileio.disk import Disk
 from respkv.fileio.removal import remove_tree
 from respkv.node import standalone

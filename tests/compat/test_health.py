@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from respkv import cli, health
-from respkv.config.example import EXAMPLE_SECRET
+from respkv.config.guessable import EXAMPLE_SECRET
 from tests.support.certificates import Authority
 from tests.support.cluster import NodeProcess, running_cluster, wait_until
 from tests.support.wire import Wire

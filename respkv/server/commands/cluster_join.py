@@ -17,7 +17,7 @@ from respkv.cluster.map import ClusterMap
 from respkv.cluster.map_store import MapStore
 from respkv.commands.core.table import command
 from respkv.config import Config, ConfigError
-from respkv.config.example import GUESSABLE, is_example_secret, weakness
+from respkv.config.guessable import GUESSABLE, is_example_secret, weakness
 from respkv.config.live import Live
 from respkv.control.membership.changes import MembershipChanges
 from respkv.peers.peers import Peers

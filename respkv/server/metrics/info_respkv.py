@@ -32,7 +32,7 @@ from typing import Any
 
 from respkv.cluster.comparison import ComparisonReport
 from respkv.config.advice import secret_mistakes
-from respkv.config.example import is_example_secret
+from respkv.config.guessable import is_example_secret
 from respkv.control.status_info import to_info
 from respkv.scripting import has_lua
 from respkv.server.metrics.cold_reads import cold_read_fields

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import load
-from respkv.config.example import EXAMPLE_SECRET, may_bootstrap
+from respkv.config.guessable import EXAMPLE_SECRET, may_bootstrap
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.node.identity import claims, manifest, stamps

@@ -16,7 +16,7 @@ from respkv.cluster import map_store
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import load
-from respkv.config.example import EXAMPLE_SECRET
+from respkv.config.guessable import EXAMPLE_SECRET
 from respkv.fileio.disk import Disk
 from respkv.net import resolver
 from respkv.node import own_address
