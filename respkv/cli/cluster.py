@@ -74,6 +74,7 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables = DEFAULT_TUNAB
         first = next(iter((founders or existing).values()))
         founding, sentinel_port, engine = first.cluster, _first_sentinel_port(first), first.engine
     else:
+        saved_access.check_before_creating(environ)
         founding, engine = _new_cluster(flags), flags.engine or Config.engine
         sentinel_port = _checked_first_port("--sentinel-port", flags.sentinel_port, founding)
     cluster = founding if changed is None else _as_changed(founding, changed)

@@ -27,7 +27,7 @@ from respkv.cli.cluster_files import HOST_DEFAULT, PORT_DEFAULT, REPLICAS_DEFAUL
 from respkv.cli.machine_supervisor import MachineSupervisor
 from respkv.cli.output import print_error, suggest_node
 from respkv.cli.process import running_pid
-from respkv.cli.supervisor import is_port_in_use
+from respkv.cli.supervisor import is_port_in_use, node_environment
 from respkv.config import Config, ConfigError, load, options
 from respkv.config.guessable import NEW_SECRET_NEEDED, has_guessable_secret
 from respkv.config.machine import FILE, PROCESSES_MAX, Machine, check_ports, process_environment
@@ -70,6 +70,7 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables, *, init_only: 
         is_new = not file.exists()
         requested = _requested_count(flags, is_new=is_new)
         if is_new:
+            saved_access.check_before_creating(node_environment())
             _create(file, flags, requested, check_port=not init_only)
         machine = Machine(file, os.environ)
         saved_access.refuse_unread_passwords(machine.config)

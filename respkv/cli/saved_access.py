@@ -14,7 +14,7 @@ import tomlkit
 from tomlkit.items import Item
 
 from respkv.cli import cluster_files
-from respkv.config import Config, ConfigError, options, parsing
+from respkv.config import Config, ConfigError, load, options, parsing
 from respkv.config.cumulative import CUMULATIVE
 from respkv.config.load import from_environment
 from respkv.config.rewrite import toml_value
@@ -40,11 +40,20 @@ def refuse_unread_passwords(config: Config) -> None:
         preflight.check_users(config)
 
 
+def check_before_creating(environ: Mapping[str, str]) -> None:
+    """Raises ConfigError if `environ` has an unusable password, because files created without it would start open."""
+    refuse_unread_passwords(load(environ=environ))
+    _restrictions(environ)
+
+
+def _restrictions(environ: Mapping[str, str]) -> dict[str, Any]:
+    given = {name: value for name, value in from_environment(environ, []).items() if name in _RESTRICTIONS}
+    return {name: _written(name, value) for name, value in given.items() if value not in ("", (), None)}
+
+
 def save(file: Path, environ: Mapping[str, str]) -> list[str]:
     """Saves the restrictions in `environ` to `file`, and returns the options that have changed. Raises ConfigError."""
-    given = {name: value for name, value in from_environment(environ, []).items() if name in _RESTRICTIONS}
-    given = {name: _written(name, value) for name, value in given.items() if value not in ("", (), None)}
-    if not given:
+    if not (given := _restrictions(environ)):
         return []
     with parsing(str(file)):
         document = tomlkit.parse(decoded(file.read_bytes()))

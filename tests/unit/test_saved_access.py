@@ -90,9 +90,12 @@ def test_a_recreated_file_has_the_options_of_the_other_nodes(init: Init) -> None
     ("name", "value", "reason"),
     [("REDIS_PASSWORD", "hush", "does not read this variable"), ("RESPKV_REQUIREPASS", "\udcff", "not valid UTF-8")],
 )
-def test_a_password_that_cannot_be_used_is_an_error(init: Init, name: str, value: str, reason: str) -> None:
+def test_a_password_that_cannot_be_used_creates_no_files(
+    init: Init, tmp_path: Path, name: str, value: str, reason: str
+) -> None:
     with pytest.raises(ConfigError, match=reason):
         init(**{name: value})
+    assert not list(tmp_path.rglob("*.toml"))
 
 
 def test_a_tls_port_in_the_environment_does_not_yield_a_plaintext_cluster(init: Init) -> None:
