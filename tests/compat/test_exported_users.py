@@ -31,5 +31,5 @@ def test_a_restore_keeps_selectors_and_clears_later_database_rules(tmp_path: Pat
         assert wire([b"ACL", b"SETUSER", b"app", b"(~f(x) ~it's +get)"]) == b"OK"
         exported = fetch_users(address)
         assert wire("ACL SETUSER app db=1") == b"OK"
-        restore_users(exported, address, print)
+        restore_users(exported, address)
         assert fetch_users(address) == exported

@@ -365,6 +365,7 @@ def read_backups(site: Site) -> None:
 
 def use_client_tools(site: Site, target: NodeProcess) -> None:
     assert "n2" in site.run("status", url(site.first))
+    target.call("SET", "respkv:standby", "promoted")
     target.call("FLUSHALL")
     site.run("import", site.state / "export.rdb.gz", "--replace", url(target))
     site.run("compare", url(site.first).removeprefix("--url="), url(target))

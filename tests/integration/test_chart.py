@@ -197,6 +197,13 @@ class TestRendering:
         assert [key for key in first if first[key] != second[key]] == [("Secret", "respkv")]
         assert first["Secret", "respkv"]["metadata"]["annotations"]["argocd.argoproj.io/hook"] == "Skip"
 
+    @pytest.mark.parametrize("founders", [1, 3, 5])
+    def test_each_founder_gets_a_replica(self, founders: int) -> None:
+        given = variables(pod(render({"founders": founders, "nodes": founders})))
+        environ = {name: text.replace("$(DOMAIN)", "svc") for name, text in given.items() if "_CLUSTER_" in name}
+        environ |= {"RESPKV_NODE": "respkv-0", "RESPKV_CLUSTER_SECRET": "5f" * 32, "RESPKV_CLUSTER_SECRET_FILE": ""}
+        assert load(environ=environ).cluster.replicas == founders
+
     def test_a_sole_founder_does_not_join_itself(self) -> None:
         assert "RESPKV_JOIN" not in variables(pod(render({"founders": 1, "nodes": 1})))
 

@@ -52,7 +52,7 @@ KINDS = {
     "new_segment": Kind("journal/*.journal", position=-1, has_records=True),
     "journal_metadata": Kind("journal/map journal/manifest journal/identity"),
     "journal_spares": Kind("journal/*.spare"),
-    "node_extras": Kind("shards users journal/archivers journal/lock"),
+    "node_extras": Kind("shards users configured-users journal/archivers journal/lock"),
 }
 PLACES = {"start": 0.0, "middle": 0.5, "end": 1.0}
 IN_CI = {
