@@ -31,7 +31,10 @@ class EditCommitter:
         self._has_failed = self._is_committing = False
 
     def start(self) -> None:
-        """Finds and enforces the edits. The digests are written at once, so that no crash can hide a later edit."""
+        """Finds and enforces the edits. The digests are written at once, so that no crash can hide a later edit.
+
+        Raises ConfigError.
+        """
         state = self._digest_file.compare(self._users.configured.parts)
         self._users.begin_edits(state)
         with contextlib.suppress(OSError):  # `write_digests` tries again, and logs a failure

@@ -24,6 +24,7 @@ class ConfiguredUsers:
     Attributes:
         users: those in `user` or `aclfile`. It has `default` only if they define that user.
         parts: the value of each part. It is replaced, and never modified.
+        file_option: the option that names a file of users, or "".
     """
 
     def __init__(self, live: Live) -> None:
@@ -31,6 +32,7 @@ class ConfiguredUsers:
         self.parts: dict[bytes, bytes] = {}
         self.note_requirepass()
         config = live.config
+        self.file_option = "aclfile" if config.aclfile else "user-file" if config.user_file else ""
         if config.aclfile is None:
             text = "".join(f"user {line}\n" for line in config.user)
             self.parse(text.encode("utf-8", "surrogateescape"), "line")

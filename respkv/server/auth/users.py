@@ -46,9 +46,11 @@ from respkv.net.schema import Count, Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.reply import OK, Reply, RespError
+from respkv.server.auth import first_change
 from respkv.server.auth.access import Access
 from respkv.server.auth.committer import EditCommitter
 from respkv.server.auth.digest_file import DigestFile
+from respkv.server.auth.first_change import UsersConfigured
 from respkv.server.auth.users_file import read_record, write_record
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import awaited
@@ -92,7 +94,7 @@ class SharedUsers(Service):
         file: the path of the `users` file.
     """
 
-    messages = (UsersRecord, UsersAck)
+    messages = (UsersRecord, UsersAck, UsersConfigured)
 
     def __init__(
         self,
@@ -112,6 +114,8 @@ class SharedUsers(Service):
         self._worker = worker
         self._disk = disk
         self._peer_versions: dict[str, int] = {}  # peer -> the version that it has confirmed
+        self._configured = access.configured.users  # those of the start, whatever ACL LOAD reads later
+        self._peer_users: dict[str, UsersConfigured] = {}
         self._progress = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._persisted: SystemRecord | None = None  # the record in the local file
@@ -120,7 +124,8 @@ class SharedUsers(Service):
         self._is_disk_full = False  # whether that was the cause
         self._needs_file = False
         commit = functools.partial(self.change, lambda users: (users, OK))
-        self._committer = EditCommitter(access, DigestFile(file.parent, disk), worker, commit)
+        digest_file = DigestFile(file.parent, disk, access.configured.file_option)
+        self._committer = EditCommitter(access, digest_file, worker, commit)
         access.known = False
 
     # -- start and stop
@@ -128,7 +133,7 @@ class SharedUsers(Service):
     def start(self, replica: Replica | None) -> None:
         """Loads the locally stored record. If the node may be missing one, authentication waits for a peer's record.
 
-        `replica` is this node's replica of shard 0, if it has one.
+        `replica` is this node's replica of shard 0, if it has one. Raises ConfigError.
         """
         self._committer.start()
         self._needs_file |= replica is None
@@ -263,6 +268,7 @@ class SharedUsers(Service):
 
     async def _try_change(self, transform: Transform, salvages: bool, saved: frozenset[bytes]) -> Reply:
         access = self._access
+        has_peer_users = False
         while True:
             if access.is_unreadable and not salvages:
                 raise errors.users_unreadable()
@@ -281,6 +287,12 @@ class SharedUsers(Service):
             restriction = self._handle.restriction
             if restriction is not None and restriction.least <= Growth.FEW_BYTES:  # the record is small
                 raise RespError(restriction.error.text)
+            if not (access.record.version or access.is_unreadable):
+                if not has_peer_users:
+                    await self._wait_for_peer_users()
+                    has_peer_users = True
+                    continue  # the users may have changed meanwhile
+                first_change.check(self._peer_users, self._configured, changed, is_reset=salvages)
             content = access.record_of(changed, saved)
             outcome = await awaited(functools.partial(self._client.write, access.record.version, content))
             if salvages and KnownError.of(outcome) is KnownError.CORRUPT_VALUE:
@@ -290,6 +302,14 @@ class SharedUsers(Service):
                 await self._wait_for_confirmations(outcome)
                 return reply
             self._on_found(outcome)
+
+    async def _wait_for_peer_users(self) -> None:
+        """Waits until shard 0 answers and the connected peers have sent their configured users. Raises RespError."""
+        await self._catch_up()  # an isolated node has no peers to compare, but its write could outlast the isolation
+        messenger = self._messenger
+        while any(messenger.can_send(peer, UsersConfigured) for peer in messenger.peers - self._peer_users.keys()):
+            self._progress.clear()
+            await self._progress.wait()
 
     async def _catch_up(self) -> bool:
         """Reads the record from shard 0, and returns whether the local copy was outdated. Raises RespError."""
@@ -346,15 +366,20 @@ class SharedUsers(Service):
 
     def link_up(self, peer: str) -> None:
         self._peer_versions.pop(peer, None)
+        self._messenger.send(peer, UsersConfigured.of(self._configured))
         self._announce(peer)
 
     def link_down(self, peer: str) -> None:
+        self._peer_users.pop(peer, None)
         self._peer_versions.pop(peer, None)
         self._progress.set()
 
-    def receive(self, peer: str, message: UsersRecord | UsersAck) -> None:
-        self._peer_versions[peer] = message.version
+    def receive(self, peer: str, message: UsersRecord | UsersAck | UsersConfigured) -> None:
         self._progress.set()
+        if isinstance(message, UsersConfigured):
+            self._peer_users[peer] = message
+            return
+        self._peer_versions[peer] = message.version
         if isinstance(message, UsersRecord):
             received = SystemRecord(message.version, message.content)
             self._on_record(received)

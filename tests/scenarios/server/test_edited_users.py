@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from respkv.config import ConfigError
 from respkv.server.auth import digest_file
 from tests.sim.cluster import Sim
 
@@ -245,3 +246,63 @@ def test_an_edit_back_to_a_saved_value_applies(tmp_path: Path) -> None:
             file.write_text("".join(f"user {user}\n" for user in users))
             restart(sim, "a")
             assert valid(sim, "a") == logins
+
+
+@pytest.mark.parametrize("option", ["aclfile", "user_file"])
+def test_a_start_without_the_file_of_users_is_refused_until_the_digest_file_is_deleted(
+    option: str, tmp_path: Path
+) -> None:
+    (file := tmp_path / "users").write_text("".join(f"user {user}\n" for user in OLD))
+    with with_record(**{option: file}, user=() if option == "aclfile" else OLD) as sim:
+        for users in (), NEW:
+            with pytest.raises(ConfigError, match=r"Set it again.* delete .*configured-users"):
+                restart(sim, "b", **{option: None}, user=users)
+        sim["b"].disk.unlink(sim["b"].disk.root / digest_file.NAME)
+        restart(sim, "b", user=())
+        assert valid(sim, "a") == valid(sim, "b") == ["app old", "leaver secret"]
+
+
+def test_users_move_from_the_acl_file_to_lines_and_the_last_line_of_either_can_be_deleted(tmp_path: Path) -> None:
+    (file := tmp_path / "users.acl").write_text(f"user {ADMIN}\n")
+    for steps in ({"aclfile": None, "user": (ADMIN,)}, {"user": ()}), ({}, {"aclfile": None}):
+        with with_record(1, aclfile=file) as sim:
+            if not steps[0]:
+                file.write_text("")
+            restart(sim, "a", **steps[0])
+            assert bool(valid(sim, "a", "admin admin")) == bool(steps[0])
+            restart(sim, "a", **steps[1])
+            assert valid(sim, "a", "admin admin", "monitor monitor") == ["monitor monitor"]
+
+
+@pytest.mark.parametrize("users", [(ADMIN,), (ADMIN, "app on >old ~* +get")], ids=["missing", "outdated"])
+def test_a_first_change_does_not_discard_the_users_of_other_nodes(users: tuple[str, ...]) -> None:
+    with Sim(nodes=3, user=NEW) as sim:
+        restart(sim, "c", user=users)
+        assert "discard these of node a: app." in str(admin(sim, "c", "ACL SETUSER bob"))
+        assert valid(sim, "a") == ["app new"]
+        restart(sim, "c", user=(ADMIN, "app ~* on +get >new"))
+        assert admin(sim, "c", "ACL DELUSER app") == 1
+        assert valid(sim, "a") == []
+
+
+def test_a_first_change_that_waits_for_the_other_nodes_is_compared_with_them() -> None:
+    with Sim(nodes=3, user=NEW) as sim:
+        restart(sim, "c", user=())
+        sim.isolate("c", notice=True)
+        replies: list[Any] = []
+        shared = sim["c"].server.shared_users
+        sim.act("c", lambda: shared.change(lambda users: (users.with_rules(b"bob", [], False), None), replies.append))
+        sim.run(0.1)
+        sim.heal()
+        sim.run_until(lambda: bool(replies))
+        assert "discard" in str(replies[0])
+
+
+def test_a_node_that_is_down_or_lacks_users_does_not_block_the_first_change() -> None:
+    with Sim(nodes=3, user=NEW) as sim:
+        restart(sim, "b", user=OLD)
+        restart(sim, "c", user=())
+        sim.kill("b")
+        sim.run(5)
+        assert admin(sim, "a", "ACL SETUSER bob") == b"OK"
+        assert valid(sim, "c") == ["app new"]
