@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 from redis import Redis
 
+from respkv.version import REDIS_VERSION
 from tests.compat.import_sources import Sources
 from tests.compat.targets import LOCAL_REDIS_VERSION, LocalTarget, SocketTarget, StringsTarget
-from tests.support.cluster import NodeProcess, TestCluster, running_redis
+from tests.support.cluster import NodeProcess, TestCluster, running_redis, wait_until
 from tests.support.running import stable_cluster
 
 SHARED_SERVERS = {"shared_cluster", "shared_single", "redis_port"}
@@ -25,9 +26,22 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
         items[at] = item
 
 
+@pytest.fixture(autouse=True)
+def _reported_version(request: pytest.FixtureRequest) -> None:
+    """Makes the shared nodes print doubles as redis-server does, if the test compares them with it."""
+    wanted = LOCAL_REDIS_VERSION if "redis_port" in request.fixturenames else REDIS_VERSION
+    for name in {"shared_cluster", "shared_single"}.intersection(request.fixturenames):
+        server = request.getfixturevalue(name)
+        nodes = server.nodes if isinstance(server, TestCluster) else [server]
+        for node in nodes:
+            node.call("CONFIG", "SET", "redis-version", wanted)
+        for node in nodes:
+            wait_until(lambda each=node: each.info()["redis_version"] == wanted, "the version is reported")
+
+
 @pytest.fixture(scope="package")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with stable_cluster(tmp_path_factory.mktemp("cluster"), REDIS_VERSION=LOCAL_REDIS_VERSION) as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         yield cluster
         assert all(node.running for node in cluster.nodes), "a node exited during the tests"
         for node in cluster.nodes:
@@ -57,8 +71,7 @@ def client(request: pytest.FixtureRequest, node: NodeProcess) -> Iterator[Redis]
 
 @pytest.fixture(scope="package")
 def shared_single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    directory = tmp_path_factory.mktemp("single")
-    with stable_cluster(directory, nodes=1, shards=3, REDIS_VERSION=LOCAL_REDIS_VERSION) as cluster:
+    with stable_cluster(tmp_path_factory.mktemp("single"), nodes=1, shards=3) as cluster:
         yield cluster.nodes[0]
         assert cluster.nodes[0].running, "the node exited during the tests"
         assert "Traceback" not in cluster.nodes[0].log(), cluster.nodes[0].log()[-5000:]

@@ -124,8 +124,12 @@ def test_tools_that_cannot_work_say_why(cluster: TestCluster, url: Address, monk
     monkeypatch.setattr(snapshots, "_LEADER_TIMEOUT_S", 0.0)
     with pytest.raises(ClientError, match=r"n2 cannot be queried: .* cannot relay .*cluster\|relay"):
         export(limited)
+    with Pipeline(url) as server:
+        server.call("CONFIG", "SET", "strict-standalone", "no")  # only this port is reachable
+        owners = slot_owners(url)
+        server.call("CONFIG", "SET", "strict-standalone", "yes")
     with pytest.raises(ClientError, match=f"{url} announces this address"):
-        Pipeline(slot_owners(url)[0])
+        Pipeline(owners[0])
 
 
 def test_an_address_that_is_slow_to_fail_is_not_tried_at_every_query(
