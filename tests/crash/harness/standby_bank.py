@@ -32,7 +32,7 @@ COUNTERS = (
     ("GET", "count"),
     ("HGET", "hash", "count"),
     ("ZSCORE", "zset", "count"),
-    ("BITFIELD", "text", "GET", "u32", 0),
+    ("BITFIELD_RO", "text", "GET", "u32", 0),
 )
 
 
