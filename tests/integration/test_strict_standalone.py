@@ -31,7 +31,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     tls = Authority(tmp_path_factory.mktemp("tls")).node_options()
     with stable_cluster(tmp_path_factory.mktemp("nodes"), 2, 2, start=False) as cluster:
         for node in cluster.nodes:
-            node.options |= tls | {"TLS_PORT": "0", "TLS_CLUSTER_PORT": str(node.cluster_port)}
+            node.options |= tls | {"TLS_PORT": "0", "TLS_CLUSTER": "no", "TLS_CLUSTER_PORT": str(node.cluster_port)}
             node.options["METRICS_PORT"] = str(free_ports(1))
         cluster.start()
         cluster.wait_preferred_leaders()

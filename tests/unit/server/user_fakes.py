@@ -10,6 +10,7 @@ from typing import Any
 from respkv.config import Config
 from respkv.reply import OK, Reply
 from respkv.server.auth.access import Access
+from respkv.server.auth.first_change import USERS_CONFIGURED
 from respkv.server.auth.users import SharedUsers
 from tests.support.clock import stopped_clock
 from tests.support.fault_disk import FaultDisk
@@ -39,6 +40,8 @@ class Node(FakePeers):
         self.shared_users = SharedUsers(*arguments)
         self.add(self.shared_users)
         self.shared_users.start(None)
+        for peer in peers:
+            self.receive(peer, [USERS_CONFIGURED, 0, b""])
 
     def add_user(self, name: bytes) -> list[Reply]:
         answers: list[Reply] = []
