@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim import cold
 from tests.sim.archiver import UNIX_S, set_clocks
 from tests.sim.cluster import Sim
 
@@ -35,6 +36,15 @@ def test_idle_time_and_downtime_count(names: str, power: bool) -> None:
             sim.run(15)
             sim.rejoin(names)
             assert 0 <= late_s(sim, expires_at) < 1
+
+
+def test_an_idle_leader_does_not_wait_for_the_disk_to_keep_the_time() -> None:
+    with Sim(1) as sim:
+        expires_at = put_ahead(sim)
+        cold.evict(sim)
+        sim.run(3)
+        assert not cold.counts(sim, "a").blocking
+        assert 0 <= late_s(sim, expires_at) < 1
 
 
 def test_a_restarted_follower_has_the_time_when_it_leads() -> None:

@@ -26,6 +26,7 @@ ALLOWED = {
     "shard.state.legacy:*": "Entries of 0.1.0 hold commands, which are applied once after the upgrade.",
     "shard.state.locks:Locks.intent": "A shard has one intent, which was usually just written.",
     "shard.state.machine:Machine._internal_records_applied": "It reads the internal records that an entry has written.",
+    "shard.state.machine:Machine.resume_time": "A new leader reads the shard's time record, once.",
     "shard.replica.replica:Replica._notify_system_listeners": "It reads one system record for each listener.",
 }
 """The places that may always block, with their reasons."""
