@@ -2,7 +2,7 @@
 
 That change makes one node's users those of the cluster. Nodes therefore tell each other which users they started with,
 and the change is refused unless this node started with the same ones, or the change produces them. Disconnected nodes
-and releases up to 0.9.0 are not compared.
+and nodes of 0.9.0 are not compared.
 """
 
 from __future__ import annotations

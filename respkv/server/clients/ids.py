@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-_FIRST_IDS: Final = range(1 << 26, 1 << 30)  # the Sentinel port and nodes of release 0.4.0 count from 1
+_FIRST_IDS: Final = range(1 << 26, 1 << 30)  # the Sentinel port counts from 1
 
 
 class ClientIds:

@@ -16,7 +16,6 @@ from respkv.commands.core.table import Spec
 from respkv.commands.keys.sort import indirect_key_option
 from respkv.config import Config
 from respkv.reply import RespError
-from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 
@@ -73,12 +72,12 @@ def sort_pattern_error(user: User, spec: Spec, args: Sequence[bytes], selected: 
     return None
 
 
-def check_sort_patterns(router: SlotRouter, session: Session, request: Request, selected: int) -> None:
+def check_sort_patterns(session: Session, request: Request, selected: int) -> None:
     """Raises RespError if the request is a SORT with a BY or GET pattern that the client may not use."""
     option = indirect_key_option(request.spec, request.args)
     if option is None:
         return
-    if session.cluster_view or not (router.only_handle is not None or router.may_span(session)):
+    if session.cluster_view:
         raise errors.sort_denied(option, "in Cluster mode")
     error = sort_pattern_error(session.user, request.spec, request.args, selected)
     if error is not None:

@@ -6,8 +6,7 @@
 | `/readyz`  | the node can serve    | it is starting or stopping, or lacks a leader of some shard |
 
 A *role check* is `/readyz?leader` (`Readiness.leads_shard`) or `/readyz?balance` (`Readiness.attracts_clients`). A
-ready node without the role answers 404, which tells HAProxy to keep its connections but send no new ones. Roles are
-parameters because earlier releases ignore those, whereas an unknown path is a failed command or a scrape to them.
+ready node without the role answers 404, which tells HAProxy to keep its connections but send no new ones.
 
 While the node loads its data, only the metrics port is open, and `/healthz` passes there: a restart would not help.
 

@@ -149,3 +149,15 @@ def test_each_idle_job_of_several_streams_wakes_one_worker(shards):
         assert_claims(workers[1], b"2-0")
         assert not workers[2].has_reply
         assert_claims(workers[2], b"1-0")
+
+
+def test_a_job_on_another_shard_that_is_already_idle_is_claimed_at_once():
+    with Sim(shards=2) as sim:
+        streams = sim.keys_of_shard(0, prefix="first") + sim.keys_of_shard(1, prefix="second")
+        for stream in streams:
+            sim.call("a", f"XGROUP CREATE {stream} g $ MKSTREAM")
+        abandon(sim, 1, streams[1])
+        sim.run(1)
+        worker = claim(sim, "b", streams=streams)
+        assert worker.has_reply
+        assert_claims(worker)

@@ -94,9 +94,7 @@ class CrossShardWait:
         if spec.routing.moves_element:
             return all(side.upper() in (b"LEFT", b"RIGHT") for side in self.args[3:-1])
         if spec.routing.reads_streams and spec.is_write:
-            reading = reading_of(self.args)
-            # A leader of release 0.8.0 or earlier does not report idle entries to a peek.
-            return reading.claim_ms is None and set(reading.ids) == {b">"}
+            return set(reading_of(self.args).ids) == {b">"}
         return False
 
     def _pop_command(self) -> list[bytes]:
