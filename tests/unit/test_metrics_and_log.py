@@ -41,18 +41,33 @@ def test_metrics_are_read_at_scrape_time() -> None:
     assert "respkv_fsync_seconds_count 2.0" in lines
 
 
-@pytest.mark.parametrize("addresses", [["127.0.0.1", "-::1", "-192.0.2.1"], ["0.0.0.0", "-::"], ["::"]])
-def test_metrics_are_served_on_every_address(addresses: list[str]) -> None:
+def _require_ipv6() -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("no IPv6 on loopback")
+
+
+@pytest.mark.parametrize("addresses", [["127.0.0.1", "-::1", "-192.0.2.1"], ["0.0.0.0", "-::"]])
+def test_metrics_are_served_on_every_address(addresses: list[str]) -> None:
+    _require_ipv6()
     port = free_ports(1)
     stop = asyncio.run(serve(Metrics().application(), port, addresses))
     try:
         for host in ("[::1]", "127.0.0.1"):
             with urlopen(f"http://{host}:{port}/metrics") as response:
                 assert response.status == 200
+    finally:
+        stop()
+
+
+def test_metrics_on_every_ipv6_address_are_not_served_over_ipv4() -> None:
+    _require_ipv6()
+    port = free_ports(1)
+    stop = asyncio.run(serve(Metrics().application(), port, ["::"]))
+    try:
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.1", port)).close()
     finally:
         stop()
 

@@ -109,8 +109,6 @@ async def serve(
 
     Raises ConfigError if the port cannot be opened.
     """
-    if [address.removeprefix("-") for address in addresses] == ["::"]:  # releases up to 0.7.0 served IPv4 there too
-        addresses = [*addresses, "0.0.0.0"]  # noqa: S104 - see above
     server = HttpServer(await bind(addresses, port, BACKLOG, option="metrics-port"), app, connections_max, tls=tls)
     thread = Thread(target=server.serve_forever, name="metrics", daemon=True)
     thread.start()
