@@ -20,17 +20,16 @@ from tests.crash.harness.runbook_steps import (
     corrupt_a_replica,
     followed_in,
 )
-from tests.released.version import Version
+from tests.released.version import LATEST
 from tests.support.cluster import wait_until
 from tests.support.machines import SCENARIO_S, require, run_isolated
 from tests.support.runbooks import executed_sections, sections
 from tests.support.secure_site import SecureSite
 
-RELEASE = "cf3d316"
-# The lines of that release's tutorial that are now defaults.
+# The lines of the latest release's tutorial that are now defaults.
 RELEASED_TUTORIAL = ("strict-standalone = true", "tls-cluster-port = 7379", 'tls-cluster = "yes"')
-# The tools of these releases cannot present a client certificate. `test_upgrade_runbooks` follows them without TLS.
-WITH_OLD_TOOLS = {"Roll back to the development build", "From the 0.1.0 release"}
+# A cluster is upgraded only once. A plain scenario follows this other way.
+FROM_EARLIER_RELEASES = {"From 0.8.0 or earlier"}
 # This runbook needs the tutorial's CA. `replace_and_regain_access` follows it on that cluster, with TLS and users.
 WITH_TUTORIAL_CA = {"Add a node with TLS"}
 # These need a second server, outside the cluster. The plain scenarios follow them.
@@ -43,7 +42,7 @@ WITH_A_SECOND_SERVER = {
 }
 # The first connects as "Undo a FLUSHALL" does, and the second does not connect.
 REDUNDANT = {"Undo one write", "Update the units"}
-LEFT_OUT = WITH_OLD_TOOLS | WITH_TUTORIAL_CA | WITH_A_SECOND_SERVER | REDUNDANT
+LEFT_OUT = FROM_EARLIER_RELEASES | WITH_TUTORIAL_CA | WITH_A_SECOND_SERVER | REDUNDANT
 # The scenario does the work of about four plain ones. Each of its commands has its own deadline.
 TIMEOUT_S = 4 * SCENARIO_S
 
@@ -63,7 +62,6 @@ def found_and_upgrade(site: SecureSite) -> None:
     site.follow("Upgrade the nodes")
     site.follow("Roll back")
     site.follow("Upgrade the nodes")
-    site.follow("Raise the cluster version")
 
 
 def change_credentials(site: SecureSite) -> None:
@@ -205,5 +203,5 @@ def test_every_runbook_is_in_the_secure_scenario() -> None:
 def test_a_cluster_with_tls_and_users_goes_through_every_runbook(tmp_path: Path) -> None:
     require("bash", "openssl")
     pytest.importorskip("rocksdict")
-    Version(RELEASE).program(tmp_path / "src/respkv-0.9.0")
+    LATEST.program(tmp_path / "src/respkv-0.9.0")
     run_isolated(every_runbook, tmp_path, TIMEOUT_S)

@@ -1,6 +1,7 @@
 """Generates the fixture folder of a released version: python -m tests.released COMMIT
 
-First add the commit to `_CLUSTER_VERSIONS` in `version.py`.
+First add the commit to `_COMMITS` in `version.py`. Afterwards delete the previous release's `interface.json` and
+`settings.toml`.
 
 All its data directories get one workload. Files are small so that some are full, have hint files and are merged.
 
@@ -10,8 +11,8 @@ All its data directories get one workload. Files are small so that some are full
 | `killed` | one node, killed |
 | `powerless` | one node after power loss: writes that its shards had not synced are only in the journal |
 | `cluster` | three nodes, shut down cleanly |
-| `rocksdb` | one RocksDB node, killed (from cluster version 2) |
-| `resharded` | three nodes after `shard add` and `shard remove 1`, shut down cleanly (from cluster version 2) |
+| `rocksdb` | one RocksDB node, killed (from 0.2.0) |
+| `resharded` | three nodes after `shard add` and `shard remove 1`, shut down cleanly (from 0.2.0) |
 | `archive` | the continuous backup of `resharded`, from before these changes and further writes (from 0.3.0) |
 | `store` | a store written by `respkv.storage` as a library |
 """
@@ -59,26 +60,22 @@ def write(version: Version, directory: Path) -> None:
     contents: dict[str, Any] = {}
     for name in ("stopped", "killed", "powerless"):
         with single(directory / name, program, **SMALL) as node:
-            contents[name] = fill(version, node, directory / name, lose_power=name == "powerless")
+            contents[name] = fill(node, directory / name, lose_power=name == "powerless")
             if name == "stopped":
                 assert node.stop() == 0
         if name == "powerless":
             roll_back(directory / name)
     program.python("-m", "respkv", "cluster", str(directory / "cluster"), "--init-only", "--shards", "3")
     with cluster(directory / "cluster", program, **SMALL) as nodes:
-        contents["cluster"] = fill(version, nodes.nodes[0], directory / "cluster" / "node-1")
+        contents["cluster"] = fill(nodes.nodes[0], directory / "cluster" / "node-1")
         nodes.stop()
-    if version.cluster_version >= 2:
-        with single(directory / "rocksdb", program, ENGINE="rocksdb", **SMALL) as node:
-            contents["rocksdb"] = fill(version, node, None)
-        shutil.copytree(directory / "cluster", directory / "resharded")
-        with cluster(directory / "resharded", program, **SMALL) as nodes:
-            if version.has_documents:
-                contents["archive"] = reshard_with_backup(program, nodes.nodes[0], directory / "archive")
-            else:
-                reshard(program, nodes.nodes[0])
-            contents["resharded"] = read(version, nodes.nodes[0])
-            nodes.stop()
+    with single(directory / "rocksdb", program, ENGINE="rocksdb", **SMALL) as node:
+        contents["rocksdb"] = fill(node, None)
+    shutil.copytree(directory / "cluster", directory / "resharded")
+    with cluster(directory / "resharded", program, **SMALL) as nodes:
+        contents["archive"] = reshard_with_backup(program, nodes.nodes[0], directory / "archive")
+        contents["resharded"] = read(nodes.nodes[0])
+        nodes.stop()
     contents["store"] = json.loads(program.python("-c", STORE, str(directory / "store")).splitlines()[-1])
     (directory / "interface").mkdir()
     offered = interface(program, directory / "interface")
@@ -93,7 +90,7 @@ def write(version: Version, directory: Path) -> None:
     (version.folder / "settings.toml").write_text(settings(program))
 
 
-def fill(version: Version, node: NodeProcess, data: Path | None, *, lose_power: bool = False) -> dict[str, Any]:
+def fill(node: NodeProcess, data: Path | None, *, lose_power: bool = False) -> dict[str, Any]:
     """Writes the data and returns it. `data` is the node's directory, or None if it does not use Bitcask."""
     with node.client() as client:
         workload.begin(client)
@@ -105,14 +102,13 @@ def fill(version: Version, node: NodeProcess, data: Path | None, *, lose_power: 
                 shutil.copytree(shard, data / f"synced.{shard.name}")
             node.thaw()
         workload.resume(client)
-    if not version.strings_only:
-        datatypes.write(node, documents=version.has_documents, filters=version.has_filters)
-    return read(version, node)
+    datatypes.write(node, documents=True, filters=True)
+    return read(node)
 
 
-def read(version: Version, node: NodeProcess) -> dict[str, Any]:
+def read(node: NodeProcess) -> dict[str, Any]:
     with node.client() as client:
-        return workload.contents(client) | ({} if version.strings_only else {"datatypes": datatypes.contents(node)})
+        return workload.contents(client) | {"datatypes": datatypes.contents(node)}
 
 
 def reshard(program: Program, node: NodeProcess) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
+from respkv.cluster.map import NEWEST_VERSION
 from tests.released import datatypes
 from tests.released.workload import contents
-from tests.support.cluster import NodeProcess
+from tests.support.cluster import NodeProcess, TestCluster, wait_until
 
 
 def change(node: NodeProcess, expected: dict[str, Any]) -> dict[str, Any]:
@@ -32,3 +34,29 @@ def assert_holds(node: NodeProcess, expected: dict[str, Any]) -> None:
     assert found["keys"] == expected["keys"]
     if "datatypes" in expected:
         assert datatypes.contents(node) == expected["datatypes"]
+
+
+def cluster_versions(nodes: Sequence[NodeProcess]) -> set[int]:
+    return {int(node.info()["cluster_version"]) for node in nodes}
+
+
+def wait_raised(nodes: Sequence[NodeProcess]) -> None:
+    wait_until(lambda: cluster_versions(nodes) == {NEWEST_VERSION}, "the cluster has raised its version")
+
+
+def use_newest_features(nodes: TestCluster, node: NodeProcess) -> list[list[str]]:
+    """Writes through `node` what cluster version 1 lacks, on each shard. Returns reads that must each reply 1."""
+    keys = [nodes.keys_of_shard(shard, 1, f"{node.name}:")[0] for shard in nodes.shard_ids]
+    reads = []
+    for key, other in zip(keys, [*keys[1:], keys[0]], strict=True):
+        assert node.call("BF.ADD", f"{key}:filter", "item") == 1
+        assert node.call("JSON.SET", f"{key}:document", "$", "[0]") == b"OK"
+        assert node.call("SADD", f"{other}:source", "member") == 1
+        assert node.call("RENAME", f"{other}:source", f"{key}:renamed") == b"OK"
+        reads += [["BF.EXISTS", f"{key}:filter", "item"], ["JSON.ARRLEN", f"{key}:document"]]
+        reads += [["EXISTS", f"{other}:source", f"{key}:renamed"], ["SISMEMBER", f"{key}:renamed", "member"]]
+    return reads
+
+
+def assert_reads(node: NodeProcess, reads: list[list[str]]) -> None:
+    assert [read for read in reads if node.call(*read) != 1] == []

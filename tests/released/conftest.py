@@ -4,17 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.version import HERE, LATEST, Program, Version
+from tests.released.version import LATEST, Program
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Marks the tests that run the program of a release before the latest, so that no check grows with each one."""
-    for item in items:
-        if item.path.parent == HERE and "released" in item.fixturenames and item.callspec.params["version"] != LATEST:
-            item.add_marker(pytest.mark.campaign)
-
-
-@pytest.fixture
-def released(version: Version, tmp_path: Path) -> Program:
-    return version.program(tmp_path / "program")
+@pytest.fixture(params=[LATEST], ids=str)  # the release check keeps every case that has this id
+def released(request: pytest.FixtureRequest, tmp_path: Path) -> Program:
+    """The program of the latest release."""
+    return request.param.program(tmp_path / "program")

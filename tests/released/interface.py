@@ -13,12 +13,10 @@ from typing import Any
 from tests.released.version import Program, single
 from tests.support.cluster import NodeProcess, free_ports
 
-# Prints the public functions, classes and members of the module argv[1], or only those named in argv[2:]. A callable
-# has its parameters in order, each as [name, kind, whether it is required].
+# Prints the classes of the embedded server and their public members. A callable has its parameters in order, each as
+# [name, kind, whether it is required].
 API = """
-import importlib, inspect, json, sys
-
-module = importlib.import_module(sys.argv[1])
+import inspect, json, respkv
 
 def parameters(thing):
     try:
@@ -28,14 +26,11 @@ def parameters(thing):
     return [[p.name, p.kind.name, p.default is p.empty] for p in found if p.name[0] != "_"]
 
 found = {}
-for name in sys.argv[2:] or module.__all__:
-    if (thing := getattr(module, name, None)) is None:
-        continue
-    found[name] = parameters(thing)
-    if inspect.isclass(thing):
-        for member in sorted(dir(thing)):
-            if member[0] != "_":
-                found[f"{name}.{member}"] = parameters(getattr(thing, member))
+for thing in (respkv.Server, respkv.ServerError):
+    found[thing.__name__] = parameters(thing)
+    for member in sorted(dir(thing)):
+        if member[0] != "_":
+            found[f"{thing.__name__}.{member}"] = parameters(getattr(thing, member))
 print(json.dumps(found))
 """
 
@@ -54,8 +49,7 @@ def interface(program: Program, directory: Path) -> dict[str, Any]:
             "commands": dict(arities(node.call("COMMAND"))),
             "info": info(node),
             "metrics": metrics(metrics_port),
-            "storage": json.loads(program.python("-c", API, "respkv.storage")),
-            "embedded": json.loads(program.python("-c", API, "respkv", "Server", "ServerError")),
+            "embedded": json.loads(program.python("-c", API)),
         }
 
 
@@ -124,8 +118,7 @@ def missing(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
         for place, names in old[kind].items():
             found += [place] if place not in new[kind] else []
             found += [f"{place} {name}" for name in names if name not in new[kind].get(place, ())]
-    for kind in ("storage", "embedded"):
-        found += [name for name, expected in old.get(kind, {}).items() if not _takes(new[kind].get(name), expected)]
+    found += [name for name, expected in old["embedded"].items() if not _takes(new["embedded"].get(name), expected)]
     return found
 
 

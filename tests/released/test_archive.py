@@ -10,22 +10,24 @@ import pytest
 from respkv.admin.backup.archiver import Schedule
 from respkv.admin.backup.directory import DirectoryDestination
 from tests.released import datatypes
-from tests.released.checks import assert_holds, change
+from tests.released.checks import assert_holds, change, wait_raised
 from tests.released.version import (
     CURRENT,
-    VERSION_3_PEERS,
+    RELEASES,
     VERSIONS,
     Program,
     Version,
     cluster,
+    restart,
+    since,
     single,
     variant,
 )
 from tests.sim.faults.corruption import value_of
-from tests.support.archiving import ArchiverProcess, archiving, backup_field, wait_restorable, write
+from tests.support.archiving import ArchiverProcess, archiving, backup_field, periods, wait_restorable, write
 from tests.support.cluster import NodeProcess, wait_until
 
-WITH_ARCHIVE = [version for version in VERSIONS if version.has_documents]
+WITH_ARCHIVE = [version for version in VERSIONS if version.is_at_least("0.3.0")]
 
 
 def restore(archive: Path, node: NodeProcess, *flags: str) -> None:
@@ -46,8 +48,9 @@ def test_the_newest_and_an_earlier_point_are_restored(version: Version, tmp_path
         assert_holds(node, contents["cluster"])
 
 
-@pytest.mark.parametrize("version", WITH_ARCHIVE, ids=str)
-def test_the_current_archiver_resumes_the_timeline_after_the_upgrade(released: Program, tmp_path: Path) -> None:
+@since("0.3.0")
+def test_the_current_archiver_resumes_the_timeline_after_the_upgrade(version: Version, tmp_path: Path) -> None:
+    released = version.program(tmp_path / "program")
     destination = DirectoryDestination(tmp_path / "archive", creates=True)
     with single(tmp_path / "data", released) as node:
         with ArchiverProcess(str(destination), tmp_path / "archiver.log", root=released.root) as old:
@@ -66,17 +69,17 @@ def test_the_current_archiver_resumes_the_timeline_after_the_upgrade(released: P
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("version", VERSION_3_PEERS, ids=str)
+@pytest.mark.parametrize("version", [RELEASES["0.3.0"]], ids=str)
 def test_an_archive_without_addresses_is_continued_on_other_ports(version: Version, tmp_path: Path) -> None:
     """Later releases record the nodes' addresses, so a cluster on other ports counts as a copy."""
     archive = version.unpack("archive", tmp_path)
     with cluster(version.unpack("resharded", tmp_path), start=False) as nodes:
         nodes.shard_ids = [0, 2, 3]
         nodes.start()
+        wait_raised(nodes.nodes)
         for node in nodes.nodes:  # the archiver uses the ports in the stored cluster map
             nodes.change("node", "address", node.name, f"{node.host}:{node.port}")
         with archiving(DirectoryDestination(archive), nodes["n1"]) as archiver:
-            nodes.change("change", "upgrade")
             expected = change(nodes["n1"], version.contents()["resharded"])
             archiver.wait()
     with single(tmp_path / "restored") as node:
@@ -85,7 +88,29 @@ def test_an_archive_without_addresses_is_continued_on_other_ports(version: Versi
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("version", WITH_ARCHIVE, ids=str)
+@pytest.mark.parametrize("archiver_is", ["released", "current"])
+def test_an_archiver_runs_through_a_rolling_upgrade(released: Program, archiver_is: str, tmp_path: Path) -> None:
+    destination = DirectoryDestination(tmp_path / "archive", creates=True)
+    root = (released if archiver_is == "released" else CURRENT).root
+    with (
+        cluster(tmp_path / "cluster", released) as nodes,
+        ArchiverProcess(str(destination), tmp_path / "archiver.log", root=root) as archiver,
+    ):
+        archiver.start(nodes["n1"])
+        datatypes.write(nodes["n1"], documents=True, filters=True)
+        wait_restorable(destination, archiver.check_running)
+        for number, node in enumerate(nodes.nodes, 1):
+            restart(nodes, node, CURRENT)
+            datatypes.modify(node, number)
+        wait_restorable(destination, archiver.check_running)
+        expected = datatypes.contents(nodes["n1"])
+    assert len(periods(destination)) == 1
+    with single(tmp_path / "restored") as node:
+        restore(tmp_path / "archive", node)
+        assert datatypes.contents(node) == expected
+
+
+@pytest.mark.campaign
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 def test_the_corrupt_files_of_a_released_node_are_not_archived(released: Program, engine: str, tmp_path: Path) -> None:
     """The released version also restores what the current archiver has written."""

@@ -6,11 +6,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.times import format_time
-from tests.released.version import CURRENT, VERSIONS, Program, Version
+from tests.released.version import CURRENT, LATEST, Program, Version, since
 from tests.support.archiving import periods
 
 
@@ -23,12 +21,10 @@ def changes(program: Program, archive: Path, *flags: str) -> tuple[list[str], li
     return [line.pop("cursor") for line in lines], lines
 
 
-@pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_standby], ids=str)
-def test_each_version_continues_after_the_cursor_of_the_other(
-    version: Version, released: Program, tmp_path: Path
-) -> None:
+@since("0.4.0")
+def test_a_cursor_survives_an_upgrade_and_a_rollback(version: Version, tmp_path: Path) -> None:
     """The archive has equally many writes before and after its shard changes."""
-    archive = version.unpack("archive", tmp_path)
+    archive, released = version.unpack("archive", tmp_path), version.program(tmp_path / "program")
     cursors, expected = changes(released, archive)
     assert changes(CURRENT, archive, "--after", cursors[-1]) == ([], [])
 
@@ -36,5 +32,6 @@ def test_each_version_continues_after_the_cursor_of_the_other(
     cursors, lines = changes(CURRENT, archive, "--after", cursors[within_a_moment])
     assert lines == expected[within_a_moment + 1 :]
 
-    after_resharding = len(lines) * 3 // 4
-    assert changes(released, archive, "--after", cursors[after_resharding])[1] == lines[after_resharding + 1 :]
+    if version == LATEST:
+        after_resharding = len(lines) * 3 // 4
+        assert changes(released, archive, "--after", cursors[after_resharding])[1] == lines[after_resharding + 1 :]

@@ -10,11 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.checks import assert_holds, change
-from tests.released.version import LATEST, VERSIONS, Version, check_data, cluster, single, variant
+from tests.released.checks import assert_holds, assert_reads, change, use_newest_features, wait_raised
+from tests.released.version import LATEST, VERSIONS, Version, check_data, cluster, since, single, variant
 from tests.support.cluster import ROOT, START_S, environment, free_ports
-
-every_version = pytest.mark.parametrize("version", [*map(variant, VERSIONS[:-1]), LATEST], ids=str)
 
 
 def directories(*names: str) -> pytest.MarkDecorator:
@@ -41,6 +39,7 @@ def test_a_node_keeps_released_data_and_accepts_new_writes(
     with single(data, **options) as node:
         assert_holds(node, expected)
         expected = change(node, expected)
+        wait_raised([node])
         if not restarts:
             return
         assert_holds(node, expected)
@@ -60,6 +59,9 @@ def test_a_cluster_keeps_released_data_and_accepts_new_writes(
         nodes.start()
         assert_holds(nodes.nodes[-1], expected)
         expected = change(nodes.nodes[0], expected)
+        wait_raised(nodes.nodes)
+        reads = use_newest_features(nodes, nodes.nodes[1])
+        assert_reads(nodes.nodes[-1], reads)
         nodes.assert_replicas_equal()
         if not restarts:
             return
@@ -69,6 +71,7 @@ def test_a_cluster_keeps_released_data_and_accepts_new_writes(
         nodes.start()
         for node in nodes.nodes:
             assert_holds(node, expected)
+            assert_reads(node, reads)
 
 
 def without_hints(data: Path) -> None:
@@ -87,7 +90,7 @@ def with_torn_logs(data: Path) -> None:
         newest.write_bytes(written[: last - 3].ljust(len(written), b"\0"))
 
 
-@every_version
+@since("0.1.0")
 @pytest.mark.parametrize("harm", [without_hints, with_torn_logs])
 def test_a_node_recovers_released_data_from_incomplete_files(
     version: Version, harm: Callable[[Path], None], tmp_path: Path
@@ -98,7 +101,7 @@ def test_a_node_recovers_released_data_from_incomplete_files(
         assert_holds(node, version.contents()["killed"])
 
 
-@every_version
+@since("0.1.0")
 def test_a_read_only_directory_is_refused_and_left_unchanged(version: Version, tmp_path: Path) -> None:
     data = version.unpack("stopped", tmp_path)
     files = {path: path.read_bytes() for path in data.rglob("*") if path.is_file()}

@@ -5,14 +5,11 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
-
 from tests.crash.harness.directories import lose_everything
-from tests.released.version import CURRENT, Program, Version, restart
+from tests.released.version import CURRENT, Program, restart
 from tests.support.cluster import running_cluster, wait_until
 
 
-@pytest.mark.parametrize("version", [Version("cf3d316")], ids=str)
 def test_a_cluster_with_one_replica_is_upgraded_refilled_and_rolled_back(released: Program, tmp_path: Path) -> None:
     with running_cluster(tmp_path / "data", shards=1, start=False) as nodes:
         for node in nodes.nodes:

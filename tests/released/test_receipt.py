@@ -8,9 +8,7 @@ import pytest
 
 from respkv.cli import check
 from respkv.raft import receipt
-from tests.released.version import VERSIONS, Program, Version, check_data, create_directory, single
-
-pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_receipt], ids=str)
+from tests.released.version import Program, Version, check_data, since, single
 
 
 def lose_journal_end(data: Path) -> None:
@@ -20,6 +18,7 @@ def lose_journal_end(data: Path) -> None:
     newest.write_bytes(written[: len(written.rstrip(b"\0")) - 8192].ljust(len(written), b"\0"))
 
 
+@since("0.5.0")
 def test_the_current_version_reads_the_released_receipt(version: Version, tmp_path: Path) -> None:
     data = version.unpack("powerless", tmp_path)
     lose_journal_end(data)
@@ -30,7 +29,7 @@ def test_the_current_version_reads_the_released_receipt(version: Version, tmp_pa
 
 @pytest.mark.campaign
 def test_the_release_reads_the_current_receipt(released: Program, tmp_path: Path) -> None:
-    data = create_directory(tmp_path / "data", released)
+    data = tmp_path / "data"
     with single(data) as node:
         node.call("SET", "key", "x" * 100_000)
     released.python("-m", "respkv", "check", str(data))

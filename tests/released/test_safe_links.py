@@ -7,11 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.crash.harness.directories import keys, lose_everything, write
-from tests.released.version import CURRENT, Program, Version, restart
+from tests.released.version import CURRENT, Program, restart
 from tests.support.certificates import Authority
 from tests.support.cluster import TLS_PORT_OFFSET, running_cluster, wait_until
-
-pytestmark = pytest.mark.parametrize("version", [Version("cf3d316")], ids=str)
 
 
 def test_a_tls_port_does_not_cut_a_node_off_from_plaintext_peers(released: Program, tmp_path: Path) -> None:

@@ -22,14 +22,24 @@ from respkv.admin.standby.position import StandbyPosition
 from respkv.admin.transfer.pipeline import Pipeline
 from tests.released import datatypes
 from tests.released.checks import assert_holds
-from tests.released.version import CURRENT, LATEST, VERSIONS, Program, Version, cluster, is_serving, restart, single
+from tests.released.version import (
+    CURRENT,
+    LATEST,
+    Program,
+    Version,
+    cluster,
+    is_serving,
+    restart,
+    since,
+    single,
+)
 from tests.support.archiving import ArchiverProcess, now_us, wait_restorable
 from tests.support.cluster import STABLE_LEADERS, STOP_S, NodeProcess, environment, wait_until
 from tests.support.wire import Wire
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_documents], ids=str)
+@since("0.3.0")
 def test_updates_take_a_standby_through_a_released_archive(version: Version, tmp_path: Path) -> None:
     destination, contents = DirectoryDestination(version.unpack("archive", tmp_path)), version.contents()
     catalog, scope = Catalog(Archive(destination)), RestoreScope()
@@ -76,20 +86,26 @@ def follow(program: Program, archive: Path, standby: NodeProcess, time_us: int) 
             process.kill()
 
 
-@pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_standby], ids=str)
-def test_each_version_continues_from_the_position_of_the_other(
-    version: Version, released: Program, tmp_path: Path
+@since("0.4.0")
+def test_a_standby_continues_from_its_position_after_an_upgrade_and_a_rollback(
+    version: Version, tmp_path: Path
 ) -> None:
+    released = version.program(tmp_path / "program")
+    programs = (released, CURRENT, released) if version == LATEST else (released, CURRENT)
     archive = tmp_path / "archive"
     destination = DirectoryDestination(archive, creates=True)
     with (
         single(version.unpack("stopped", tmp_path / "source"), released) as source,
-        single(tmp_path / "standby") as standby,
+        single(tmp_path / "standby", released) as standby,
         ArchiverProcess(str(archive), tmp_path / "archiver.log", root=released.root) as archiver,
     ):
         archiver.start(source)
         standby.call("SCRIPT", "LOAD", datatypes.SCRIPT)
-        for number, program in enumerate((released, CURRENT, released), 1):
+        for number, program in enumerate(programs, 1):
+            assert standby.stop() == 0
+            program.run(standby)
+            standby.start()
+            wait_until(lambda: is_serving(standby), "the standby serves")
             datatypes.modify(source, number)
             time_us = now_us()
             wait_restorable(destination, archiver.check_running)
@@ -102,19 +118,15 @@ def test_each_version_continues_from_the_position_of_the_other(
             assert replies[-1][0] == number  # a new first copy would reset it to the source's 0
 
 
-@pytest.mark.parametrize("version", [LATEST], ids=str)
-def test_a_standby_is_rolled_back_promoted_and_upgraded_again(
-    version: Version, released: Program, tmp_path: Path
-) -> None:
+def test_a_standby_is_rolled_back_promoted_and_upgraded_again(released: Program, tmp_path: Path) -> None:
     def write(node: NodeProcess) -> str:
         with Wire(node.port) as wire:
             return str(wire("SET own 1"))
 
     with cluster(tmp_path / "standby", **STABLE_LEADERS) as nodes:
         first, second, third = nodes.nodes
-        wait_until(lambda: first.info()["cluster_version"] == str(version.cluster_version), "the version is raised")
         restart(nodes, second, released)
-        follow(CURRENT, version.unpack("archive", tmp_path), first, 1)
+        follow(CURRENT, LATEST.unpack("archive", tmp_path), first, 1)
         wait_until(lambda: {node.info()["standby_read_only"] for node in (first, third)} == {"1"}, "both refuse writes")
         assert "READONLY" in write(third)
         restart(nodes, third, released)

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
-from tests.released.version import CURRENT, Program, Version, restart
+from tests.released.version import CURRENT, Program, restart
 from tests.support.cluster import STABLE_LEADERS, running_cluster, wait_until
 from tests.support.wire import Wire
-
-pytestmark = pytest.mark.parametrize("version", [Version("cf3d316")], ids=str)
 
 RULES = ["~a:*\u00a0+get", "+select|0 1", "+get|3\nuser other on nopass ~* +@all", "+type|(", "(~a) +get)"]
 

@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from tests.released.version import _CLUSTER_VERSIONS
+from tests.released.version import LATEST, VERSIONS
 from tests.support.cluster import ROOT, environment
 from tests.support.variants import LATEST_RELEASE, most_diverse
 
@@ -61,6 +61,6 @@ def test_the_release_check_keeps_every_planted_bug(collect):
 
 @pytest.mark.slow
 def test_the_release_check_keeps_every_case_with_the_latest_release(collect):
-    _, releases, _ = collect("campaign", "sample(release=1)", f"parametrize('case', {list(_CLUSTER_VERSIONS)})")
+    _, releases, _ = collect("campaign", "sample(release=1)", f"parametrize('case', {list(map(str, VERSIONS))})")
     assert [len(each - {LATEST_RELEASE}) for each in releases] == [1, 1]
-    assert list(_CLUSTER_VERSIONS)[-1] in releases[0] & releases[1]
+    assert LATEST.commit in releases[0] & releases[1]
