@@ -75,7 +75,7 @@ def heal(sim: Sim) -> None:
 def lose_data(sim: Sim, name: str) -> None:
     """Makes a replica discard its data and its log, as it does when it finds corruption."""
     replica = sim.replica(name, SHARD)
-    sim.act(name, lambda: replica._start_over(replica.store.quarantine))
+    sim.act(name, replica._start_over)
 
 
 # -- changes

@@ -20,12 +20,10 @@ from respkv.config import Config
 from respkv.config.live import Live
 from respkv.config.tree import Cluster
 from respkv.fileio.disk import is_out_of_space
-from respkv.net.schema import PROTOCOL_REVISION
 from respkv.node import startup
 from respkv.node.core import MAINTENANCE_S, DataDirectory, Environment, NodeCore
 from respkv.node.identity import manifest
 from respkv.node.journal_sync import INTERVAL_S
-from respkv.peers.messages import Greeting
 from respkv.peers.service import TICK_S
 from respkv.raft.journal import Journal
 from respkv.reply import RespError
@@ -69,7 +67,6 @@ class SimNode:
     """One node. `process_number` changes whenever its process starts or ends.
 
     Attributes:
-        greeting: what the other nodes know of its release. A scenario may lower its protocol revision.
         expects_refusal: set by a scenario, so that the node may stop once because of a wrong directory.
         refusal: the message of that stop.
     """
@@ -79,7 +76,6 @@ class SimNode:
         self.name = name
         self.disk = SimDisk(world.root / name, world.rng, world.rng.choice((512, 4096)))
         self.reads = DiskReads(self)
-        self.greeting = Greeting(NEWEST_VERSION, protocol=PROTOCOL_REVISION)
         self.process_number = 0
         self.up = False
         self.dies_by_power = False

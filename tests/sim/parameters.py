@@ -233,7 +233,7 @@ class Parameters:
     page_items: int = 512  # items per page of a collection
     kinds: tuple[str, ...] = ("string", "string", "counter", "append", "group")
     burst_kinds: tuple[str, ...] = ()  # the kinds whose keys `tests.sim.workloads.read_bursts` reads
-    cross_shard: bool = False  # clients start at cluster version 2, where commands are atomic across shards
+    cross_shard: bool = False  # the workload is `workloads.cross_shard_workload`
     gathers_leaders: bool = False  # leaders are moved to the coordinator's node (`tests.sim.faults.script_faults`)
     slows_scripts: bool = False  # their calls take time, and use up the participants' time slices
     script_fault_s: float = 0.0  # the mean time between two faults in the middle of a script; 0 for none

@@ -7,6 +7,7 @@ from typing import Any
 from respkv.cluster.topology import Shard
 from respkv.reply import RespError
 from respkv.shard.pipeline.callers import Caller
+from respkv.shard.protocol.messages import FORWARD, OUTCOME_QUERY, READ, Hint, Outcome, OutcomeReport
 from tests.support.clock import ManualTime
 from tests.support.shard import lone_handle
 
@@ -43,21 +44,30 @@ def outcome(client: Client) -> str:
 
 
 class NonReplica:
-    """A handle without a Raft group, which records the messages that it sends."""
+    """A handle without a Raft group, which records the receivers of its outcome queries, and its requests."""
 
     def __init__(self) -> None:
         self.time = ManualTime()
         self.sent: list[tuple[str, Any]] = []
+        self.queried: list[str] = []
         self.links = {"a", "b", "c"}
         self.woken = 0
         self.handle = lone_handle(
-            Shard(0, (), ("a", "b", "c")), "x", send=self._send, wake=self._wake, clock=self.time.clock
+            Shard(0, (), ("a", "b", "c")),
+            "x",
+            send=self._send,
+            wake=self._wake,
+            is_connected=lambda peer: peer in self.links,
+            clock=self.time.clock,
         )
 
     def _send(self, peer: str, message: Any) -> bool:
         if peer not in self.links:
             return False
-        self.sent.append((peer, message))
+        if message[0] == OUTCOME_QUERY:
+            self.queried.append(peer)
+        elif message[0] in (FORWARD, READ):
+            self.sent.append((peer, message))
         return True
 
     def _wake(self) -> None:
@@ -68,6 +78,17 @@ class NonReplica:
         self.handle.write(client, 0, [b"ADD", name])
         self.handle.pump()
         return client
+
+    def report(self, peer: str, leader: Hint, *batches: Outcome) -> None:
+        """Responds to an outcome query of the handle as `peer`, which takes `leader` for the leader."""
+        assert peer in self.queried
+        self.handle.receive(peer, OutcomeReport(0, leader, 1, -1, list(batches), []).wire())
+        self.handle.pump()
+
+    def confirm(self, peer: str, term: int = 3) -> None:
+        """Responds as the leader to the handle's last query, which must have gone to `peer`."""
+        assert self.queried[-1] == peer
+        self.report(peer, (peer, term))
 
     def run_iteration(self, seconds: float = 0.1) -> None:
         self.time.advance(seconds)

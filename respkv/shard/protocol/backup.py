@@ -21,7 +21,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True, kw_only=True):
         former_histories: the ids that the cluster had before each `respkv recover`, oldest first.
         index, term: those of the last Raft entry that the snapshot contains.
         now_ms: the node's time of day.
-        ahead_ms: as in `LogPage`. Releases up to 0.8 omit it.
+        ahead_ms: as in `LogPage`.
     """
 
     history: str
@@ -29,7 +29,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True, kw_only=True):
     index: int
     term: int
     now_ms: int
-    ahead_ms: int = 0
+    ahead_ms: int
 
 
 class LogPage(msgspec.Struct, frozen=True, kw_only=True):

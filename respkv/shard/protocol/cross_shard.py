@@ -1,6 +1,6 @@
 """The internal operations and the stored intent of cross-shard transactions (`respkv.shard.cross_shard`).
 
-These operations need cluster version 2. A `Transaction` is the watched keys and the commands of a MULTI/EXEC.
+A `Transaction` is the watched keys and the commands of a MULTI/EXEC.
 
 | operation        | arguments                        | reply                                                          |
 | ---------------- | -------------------------------- | -------------------------------------------------------------- |

@@ -1,8 +1,8 @@
 """The table of a shard's internal operations, and what can be known about a command without executing it.
 
 An internal operation is encoded like a command whose name starts with a zero byte, so no client can send one. To add
-one, give it a row in `OPERATIONS` and a handler in `respkv.shard.state.executor`. Older nodes close the peer connection
-if they are forwarded an operation that they do not know.
+one, give it a row in `OPERATIONS` and a handler in `respkv.shard.state.executor`. A node closes the peer connection if
+it is forwarded an operation that it does not know.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ CLUSTERED: Final = 0x80
 TENTATIVE: Final = 0x40
 """A flag of `BY_OP`: if one of the command's scripts needs another shard, the command is rolled back.
 
-The client's node then resubmits it as a cross-shard transaction. This flag needs version 2 of the peer protocol.
+The client's node then resubmits it as a cross-shard transaction.
 """
 
 

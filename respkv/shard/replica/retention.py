@@ -5,8 +5,8 @@ so a shard whose members keep up writes nothing. A member gets a hold when it is
 has not acknowledged an entry that the leader trims, and loses it once it has caught up.
 
 Followers keep a spool too, so that it survives a failover. They see for themselves which members are disconnected, and
-the leader announces its holds to them (`respkv.control.log_holds`). Without announcements, as under a leader of an
-earlier release, a follower ends a hold once the member has been connected for `members_connected_s`.
+the leader announces its holds to them (`respkv.control.log_holds`). A follower ends the hold of a connected member
+that the leader has not announced for `members_connected_s`.
 
 A hold *lapses* when its entries are larger than the shard's data files, because a snapshot is then cheaper, or when the
 spool is dropped for lack of space or after an error. Nothing more is kept for that member until it is sent a snapshot.

@@ -217,7 +217,7 @@ class MigrationOps:
             return REFUSED
         if _is_duplicate(record, part.number):  # how far its purge got is unknown, so the next part repeats it
             return _stage_reply(record, part, PURGED if part.purge is None else part.purge.bucket)
-        if part.ahead_ms is not None and abs(self._time.exact_ahead_ms() - part.ahead_ms) > CLOCK_SKEW_MS_MAX:
+        if abs(self._time.exact_ahead_ms() - part.ahead_ms) > CLOCK_SKEW_MS_MAX:
             return b"%d" % self._time.exact_ahead_ms()
         if part.shift_ms:
             self._time.pause_slew()

@@ -343,7 +343,7 @@ def test_a_replica_without_space_to_open_its_files_halts(engine, action, awaits_
             elif action == "reopens":
                 sim.act("c", lambda: replica.space.on_error(QUOTA_EXCEEDED))
             else:
-                sim.act("c", lambda: replica._start_over(replica.store.delete))
+                sim.act("c", replica._start_over)
             sim.run(FORWARDS_AFTER_S + 0.5)
             assert is_halted(sim, "c") or sim.events("snapshot_installed")
             assert sim.info("c")["degraded"] == "disk"

@@ -220,7 +220,7 @@ def test_missing_entries_survive_a_second_power_failure_and_further_corruption()
 
 @pytest.mark.slow
 @finds("missing_entry_passed")
-def test_a_leader_resends_missing_entries_without_the_messages_of_version_4():
+def test_a_leader_resends_missing_entries_if_the_responses_to_repair_requests_are_lost():
     with Sim(tunables=UNSYNCED_DATA) as sim:
         write(sim, range(6))
         lose_power(sim, b=[1, 4], c=[2])

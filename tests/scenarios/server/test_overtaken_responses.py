@@ -2,8 +2,6 @@
 
 import pytest
 
-from respkv.cluster.map import NEWEST_VERSION
-from respkv.peers.messages import Greeting
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
 from respkv.server.events.peer_messages import CHANGED, EVENT_SUBSCRIPTION
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, OUTCOME_QUERY, SERVED, Delayed
@@ -142,7 +140,6 @@ DELAYING = {"script": ["EVAL", SET_AND_PUBLISH, 1, "k"], "large reply": "GETDEL 
 
 def share_delayed_batch(sim, cause, command):
     """Sends `command` in a batch that awaits its response because of another client. Returns a client and the hold."""
-    sim["a"].greeting = Greeting(NEWEST_VERSION, protocol=1)  # it cuts no batch, so the next one does not wait
     sim.call("a", ["SET", "large", UNLOGGED])
     client, other = sim.connect("c"), sim.connect("c")
     hold = sim.hold(FORWARDED, SERVED, sources="a", targets="c")
@@ -176,7 +173,12 @@ MEANWHILE = {
 @pytest.mark.parametrize("blocks", [False, True])
 def test_a_pop_behind_a_delayed_reply_is_pushed_back_if_its_client_disconnects(cause, blocks, meanwhile):
     with Sim(shards=1) as sim:
-        client, hold = share_delayed_batch(sim, cause, "INCR counter")
+        if cause == "script":  # a batch of several commands could be cut, so the next one would wait for it
+            hold = sim.hold(FORWARDED, SERVED, sources="a", targets="c")
+            client = sim.send("c", DELAYING[cause])
+            sim.run(0.2)
+        else:
+            client, hold = share_delayed_batch(sim, cause, "INCR counter")
         with client:
             if not blocks:
                 sim.call("a", "RPUSH queue job")

@@ -31,7 +31,6 @@ The excuses, and the causes that they require:
 - Corruption error: meanwhile, some leader met data of which every other voter's copy was damaged, behind the log, or
   unavailable through a fault.
 - Cold read overtaken: some disk is corrupt.
-- Partial flush: a flush of several shards failed at cluster version 1.
 - Pop from a later list: a concurrent transaction used several of its lists.
 - Earlier timestamp: the execution that had the later one wrote no entry.
 - Leader change: a follower was cut off silently before all nodes had its first report.

@@ -32,7 +32,7 @@ from tests.sim.mutations.planting import Replace, mutation, wrap
 def discards_before_replacement(replace: Replace) -> None:
     def maintain(self: Repair) -> None:
         if self.replacement.corruption is not None and not self._group.leader:
-            self._start_over(self._store.delete)
+            self._start_over()
 
     replace(Repair, "maintain", maintain)
 

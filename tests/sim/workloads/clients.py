@@ -21,7 +21,6 @@ from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import FOREVER, Operation
 from tests.sim.checks.model import (
     BLOCKING,
-    CLEARS,
     READS,
     SCRIPTS,
     TRANSACTIONS,
@@ -240,12 +239,8 @@ class Client:
 
     def _complete(self, operation: Operation, reply: Any) -> None:
         error = isinstance(reply, Exception)
-        parameters = self.world.parameters
         if error and str(reply) == outdated_routing().text:
             self.world.event_log.counts["refused as outdated"] += 1
-        if error and operation.args[0] in CLEARS and parameters.shards > 1 and not parameters.cross_shard:
-            self.world.excuses.grant("partial flush (cluster version 1)")
-            return  # some shards may have been flushed, so the outcome is unknown
         if self._is_drop(reply):
             self.world.event_log.counts["refused as dropped"] += 1
             operation.complete(self.world.now, Failure("DROPPED"))

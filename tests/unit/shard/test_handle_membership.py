@@ -71,12 +71,12 @@ def test_a_non_voter_that_knows_no_leader_forwards_like_a_node_without_a_replica
     group = node.attach("a", "b", "c")
     group.leader_id = None
     first = node.write(b"1")
-    assert node.last == ("a", -1)
+    node.confirm("a")
+    assert (node.last, node.handle.needs_replica) == (("a", 3), False)
     group.leader_id, group.configuration = "a", Configuration(voters=dict.fromkeys("abx", ""))
-    second = node.write(b"2")
-    assert len(node.sent) == 1, "a batch with a term must not overtake one without"
     node.respond(APPLIED, [1])
-    assert node.last == ("a", 3)
+    second = node.write(b"2")
+    assert (node.last, node.handle.needs_replica) == (("a", 3), True)
     node.respond(APPLIED, [2])
     assert (first.answers, second.answers) == ({0: 1}, {0: 2})
 
@@ -87,7 +87,8 @@ def test_a_replica_that_missed_its_removal_follows_the_next_leader() -> None:
     client = node.write(b"1")
     assert node.last == ("a", 3)
     node.respond(REFUSED, ["d", 4])
-    assert node.last == ("d", -1)
+    node.confirm("d", 4)
+    assert node.last == ("d", 4)
     node.respond(APPLIED, [1])
     assert client.answers == {0: 1}
 
@@ -100,7 +101,8 @@ def test_the_replica_is_needed_until_the_batches_that_rely_on_its_log_are_resolv
     second = node.write(b"2")
     assert node.handle.needs_replica
     node.respond(APPLIED, [1])
-    assert (node.last, node.handle.needs_replica) == (("a", -1), False)
+    node.confirm("a")
+    assert (node.last, node.handle.needs_replica) == (("a", 3), False)
     node.handle.detach()
     node.respond(APPLIED, [2])
     assert (first.answers, second.answers, node.handle.pending_bytes) == ({0: 1}, {0: 2}, 0)
@@ -119,9 +121,9 @@ def test_a_batch_is_not_retried_if_its_link_breaks_after_the_replica_is_detached
 def test_the_leader_is_found_outside_the_target_although_the_targets_guess_each_other() -> None:
     node = Node("a", "b")
     node.write(b"1")
-    node.respond(REFUSED, ["b", -1])
-    node.respond(REFUSED, ["a", -1])
-    assert [peer for peer, _ in node.sent] == ["a", "b", "c"]
+    node.report("a", ("b", -1))
+    node.report("b", ("a", -1))
+    assert node.queried == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize("event", ["stepped down", "left the cluster"])
@@ -132,7 +134,7 @@ def test_an_idle_node_stops_using_a_former_leader_before_its_link_closes(event: 
     else:
         node.handle.leadership.follow(Shard(0, (), ("d", "c")), ("c", "d", "x"))
     node.write(b"1")
-    assert node.last == ("d", -1)
+    assert node.queried == ["d"]
 
 
 def test_a_read_only_script_is_retried_after_a_leader_steps_down() -> None:
@@ -151,10 +153,12 @@ def test_a_blocked_client_moves_to_a_leader_that_started_from_a_later_snapshot()
     answers: list[Reply] = []
     blocked = node.handle.blocked.block("client", 1, command, answers.append)
     node.handle.pump()
+    node.confirm("a")
     node.respond(APPLIED, [[WAITING, 5, *command]])
     node.handle.blocked.register_again()
     node.handle.pump()
     node.respond(REFUSED, ["d", 4])
+    node.confirm("d", 4)
     assert node.last_block().known == 5
     node.handle.receive("a", [STEPPED_DOWN, 0, 90, [blocked.number]])
     node.respond(APPLIED, [UNKNOWN])

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from respkv.reply import RespError
-from respkv.shard.protocol.messages import FORWARD, FORWARDED, READ, READ_DONE
+from respkv.shard.protocol.entry import encode_replies
+from respkv.shard.protocol.messages import FORWARD, FORWARDED, NOT_APPLIED, READ, READ_DONE
 from respkv.shard.protocol.runs import Ops, encode_runs
 from tests.support.non_replica import Client, NonReplica, outcome
 
@@ -17,16 +18,17 @@ def outside() -> NonReplica:
     return NonReplica()
 
 
-def test_one_batch_at_a_time_goes_to_the_presumed_leader(outside: NonReplica) -> None:
-    first, second = outside.write(b"1"), outside.write(b"2")
-    assert [(peer, message[:2], message[3]) for peer, message in outside.sent] == [("a", (FORWARD, 0), -1)]
-    request = outside.sent[0][1][2]
-    outside.handle.receive("a", [FORWARDED, 0, request, REFUSED, ["c", 9]])
-    outside.handle.pump()
-    assert [peer for peer, _ in outside.sent] == ["a", "c"]
+def test_a_batch_goes_only_to_a_node_that_has_reported_that_it_leads(outside: NonReplica) -> None:
+    first = outside.write(b"1")
+    assert not outside.sent
+    outside.confirm("a")
+    assert [(peer, message[:2], message[3]) for peer, message in outside.sent] == [("a", (FORWARD, 0), 3)]
+    outside.handle.receive("a", [FORWARDED, 0, outside.sent[0][1][2], REFUSED, ["c", 9]])
+    second = outside.write(b"2")
+    outside.confirm("c", 9)
+    assert [(peer, message[3]) for peer, message in outside.sent] == [("a", 3), ("c", 9), ("c", 9)]
     assert outside.sent[1][1][4] == encode_runs([Ops([[b"ADD", b"1"]])]), "in their old order"
     outside.handle.receive("c", [FORWARDED, 0, outside.sent[1][1][2], APPLIED, [1]])
-    outside.handle.pump()
     outside.handle.receive("c", [FORWARDED, 0, outside.sent[2][1][2], APPLIED, [2]])
     assert (first.answers, second.answers) == ({0: 1}, {0: 2})
     assert outside.handle.pending_bytes == 0
@@ -34,6 +36,7 @@ def test_one_batch_at_a_time_goes_to_the_presumed_leader(outside: NonReplica) ->
 
 def test_a_response_to_a_finished_request_is_ignored(outside: NonReplica) -> None:
     client = outside.write(b"1")
+    outside.confirm("a")
     request = outside.sent[0][1][2]
     outside.run_iteration(6)
     assert outcome(client) == "TIMEOUT"
@@ -43,26 +46,30 @@ def test_a_response_to_a_finished_request_is_ignored(outside: NonReplica) -> Non
     assert outside.handle.pending_bytes == 0
 
 
-def test_a_lost_link_times_out_the_batch_and_redirects_reads(outside: NonReplica) -> None:
+def test_a_lost_link_redirects_reads_and_leaves_the_batch_to_a_query(outside: NonReplica) -> None:
     client = outside.write(b"1")
+    outside.confirm("a")
     read = Client()
     outside.handle.read(read, 0, [b"READ"])
     outside.handle.pump()
     outside.links.discard("a")
     outside.handle.link_down("a")
-    assert outcome(client) == "TIMEOUT"
     outside.run_iteration()
     assert [(peer, message[0]) for peer, message in outside.sent] == [("a", FORWARD), ("a", READ), ("b", READ)]
     outside.handle.receive("b", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [7]])
-    assert read.answers == {0: 7}
+    assert (read.answers, client.ended) == ({0: 7}, 0)
+    outside.report("b", ("a", 3), (outside.sent[0][1][2], APPLIED, encode_replies([1])))
+    assert client.answers == {0: 1}
 
 
 def test_a_write_and_a_read_refused_together_skip_no_replica(outside: NonReplica) -> None:
     outside.handle.read(Client(), 0, [b"READ"])
     outside.write(b"1")
-    for kind, (_, message) in zip((FORWARDED, READ_DONE), outside.sent.copy(), strict=True):
+    outside.confirm("a")
+    for kind, (_, message) in zip((READ_DONE, FORWARDED), outside.sent.copy(), strict=True):
         outside.handle.receive("a", [kind, 0, message[2], REFUSED, None])
     outside.handle.pump()
+    outside.confirm("b", 4)
     assert [peer for peer, _ in outside.sent] == ["a", "a", "b", "b"]
 
 
@@ -70,6 +77,7 @@ def moved_on() -> tuple[NonReplica, Client]:
     """Sets up a batch in flight to `a`, which has just named `c` as the leader."""
     outside = NonReplica()
     client = outside.write(b"1")
+    outside.confirm("a")
     outside.handle.read(Client(), 0, [b"READ"])
     outside.handle.pump()
     outside.handle.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], REFUSED, ["c", 9]])
@@ -77,16 +85,17 @@ def moved_on() -> tuple[NonReplica, Client]:
     return outside, client
 
 
-def test_a_batch_fails_with_the_link_to_its_target_and_blocks_nothing() -> None:
+def test_a_batch_lost_with_a_former_leader_is_retried_before_later_ones() -> None:
     outside, first = moved_on()
     outside.links.discard("a")
     outside.handle.link_down("a")
-    assert outcome(first) == "TIMEOUT"
-    second = outside.write(b"2")
-    assert (outside.sent[-1][0], outside.sent[-1][1][0]) == ("c", FORWARD)
-    outside.handle.receive("c", [FORWARDED, 0, outside.sent[-1][1][2], APPLIED, [1]])
-    assert outcome(second) == "applied"
-    assert outside.handle.pending_bytes == 0
+    second, sent = outside.write(b"2"), len(outside.sent)
+    outside.confirm("c", 9)
+    assert len(outside.sent) == sent
+    outside.report("c", ("c", 9), (outside.sent[0][1][2], NOT_APPLIED, b""))
+    for number, (peer, message) in enumerate(outside.sent[sent:], 1):
+        outside.handle.receive(peer, [FORWARDED, 0, message[2], APPLIED, [number]])
+    assert (first.answers, second.answers, outside.handle.pending_bytes) == ({0: 1}, {0: 2}, 0)
 
 
 def test_a_batch_survives_a_lost_link_to_another_presumed_leader() -> None:
@@ -114,7 +123,8 @@ def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request(outside:
 
 
 def test_a_read_is_not_answered_before_one_that_is_retried(outside: NonReplica) -> None:
-    reads = [Client() for _ in range(4)]
+    reads = [Client()]
+    reads += [Client(reads[0]) for _ in range(3)]
     for number, read in enumerate(reads[:2]):
         outside.handle.read(read, 0, [b"READ", b"%d" % number])
     outside.handle.pump()
@@ -141,6 +151,7 @@ def test_a_read_cut_from_a_response_does_not_see_the_following_write(outside: No
     outside.handle.pump()
     outside.handle.write(behind := Client(second), 0, [b"ADD", b"3"])
     outside.handle.pump()
+    outside.confirm("a")
     (_, asked), (_, forwarded) = outside.sent
     assert forwarded[4] == encode_runs([Ops([[b"READ"]]), Ops([[b"ADD", b"3"]])])
     outside.handle.receive("a", [READ_DONE, 0, asked[2], APPLIED, [0]])
@@ -167,14 +178,13 @@ def test_an_unreachable_node_is_skipped(outside: NonReplica) -> None:
     client = outside.write(b"1")
     for _ in range(4):
         outside.run_iteration()
-    assert [peer for peer, _ in outside.sent] == ["c"]
-    # `c` still takes `a` for the leader.
-    outside.handle.receive("c", [FORWARDED, 0, outside.sent[0][1][2], REFUSED, ["a", 3]])
-    outside.run_iteration()
-    for _ in range(6):
+    assert set(outside.queried) == {"c"}
+    outside.report("c", ("a", 3))  # `c` still takes `a` for the leader
+    for _ in range(4):
         outside.run_iteration()
-    assert [peer for peer, _ in outside.sent] == ["c", "c"]
-    outside.handle.receive("c", [FORWARDED, 0, outside.sent[1][1][2], APPLIED, [1]])
+    outside.confirm("c", 4)
+    ((peer, message),) = outside.sent
+    outside.handle.receive(peer, [FORWARDED, 0, message[2], APPLIED, [1]])
     assert outcome(client) == "applied"
 
 

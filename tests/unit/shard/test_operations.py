@@ -34,12 +34,12 @@ def test_operations_keep_the_released_encoding(operation: Block | Withdraw, args
 @pytest.mark.parametrize(
     ("message", "wire"),
     [
-        (messages.Forward(1, 7, -1, b"runs"), [20, 1, 7, -1, b"runs"]),
+        (messages.Forward(1, 7, 3, b"runs"), [20, 1, 7, 3, b"runs"]),
         (messages.ForwardResponse(1, 7, messages.APPLIED, [b"v"]), [21, 1, 7, 0, [b"v"]]),
         (messages.ReadRequest(1, 7, 3, [[b"GET", b"k"]]), [22, 1, 7, 3, [[b"GET", b"k"]]]),
         (messages.ReadResponse(1, 7, messages.REFUSED, None), [23, 1, 7, 1, None]),
         (messages.ForwardLarge(1, 7, 3, b"runs", [b"body"]), [24, 1, 7, 3, b"runs", [b"body"]]),
-        (messages.Forward(1, 7, -1, b"runs", 5), [20, 1, 7, -1, b"runs", 5]),
+        (messages.Forward(1, 7, 3, b"runs", 5), [20, 1, 7, 3, b"runs", 5]),
         (messages.ReadRequest(1, 7, 3, [[b"GET", b"k"]], 5), [22, 1, 7, 3, [[b"GET", b"k"]], 5]),
         (messages.ForwardLarge(1, 7, 3, b"runs", [b"body"], 5), [24, 1, 7, 3, b"runs", [b"body"], 5]),
         (messages.Delayed(1, 7, 100), [25, 1, 7, 100]),

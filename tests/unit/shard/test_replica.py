@@ -115,7 +115,7 @@ def test_a_repair_keeps_settings_and_counters(make_replica: Callable[..., Replic
     replica = make_replica()
     corrupted = replica.machine
     corrupted.settings.slow_s, corrupted.lookups.hits, corrupted.lookups.misses = 0.5, 3, 2
-    replica._start_over(replica.store.quarantine)
+    replica._start_over()
     machine = replica.machine
     assert machine is not corrupted
     assert (machine.settings.slow_s, machine.lookups.hits, machine.lookups.misses) == (0.5, 3, 2)
@@ -238,7 +238,7 @@ def test_a_snapshot_is_discarded_if_the_replica_passes_it_during_the_load(
 
 def test_a_repair_cancels_the_load_of_a_snapshot(config: Config, make_replica: Callable[..., Replica]) -> None:
     receiver = Receiver(config, make_replica, _ignore)
-    receiver.replica._start_over(receiver.replica.store.quarantine)
+    receiver.replica._start_over()
     receiver.run_jobs()
     assert (receiver.replica.engine.applied, receiver.acks[-1], receiver.replica.installer.receiver.busy) == (
         0,
@@ -311,7 +311,7 @@ def test_the_engine_is_closed_only_after_a_large_write_in_flight_finishes(
     applier = replica.handle.applier._chunked_applier
     monkeypatch.setattr(applier, "_offload", lambda job, _done: job)  # the job ends only when it is waited for
     assert not applier.advance(slices)
-    getattr(replica, ends)(*[replica.store.quarantine] * (ends == "_start_over"))
+    getattr(replica, ends)()
     assert order == ["written", "closed"]
     if ends != "close":
         replica.close()

@@ -325,7 +325,7 @@ def transaction(*command):
 @pytest.mark.slow
 def test_a_participant_refuses_a_round_that_was_routed_by_the_old_map(sim):
     hand_over(sim)
-    assert sim.on(0, transaction(b"MSET", b"g", b"new", b"s", b"new")) == shard_unavailable()
+    assert sim.on(0, transaction(b"MSET", b"g", b"new", b"s", b"new")).text.startswith(shard_unavailable().text)
     assert stored(sim, "b", "g", 1) == b"old"
     adopt_map(sim)
     assert sim("MSET g new s new") == b"OK"
@@ -342,7 +342,7 @@ def test_a_round_keeps_the_epochs_of_the_map_that_routed_it(sim):
     adopt_map(sim, "b")
     sim.machine(0).settings.script_server = AdoptsMap()
     script = b"redis.call('PING') return redis.call('SET', 'g', 'new')"
-    assert sim.on(0, transaction(b"EVAL", script, b"0")) == shard_unavailable()
+    assert sim.on(0, transaction(b"EVAL", script, b"0")).text.startswith(shard_unavailable().text)
     assert sim.handle("a", 1).slot_epoch
     assert stored(sim, "b", "g", 1) == b"old"
 

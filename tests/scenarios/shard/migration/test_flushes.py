@@ -7,24 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.keyspace.hash_slot import slot_of
-from respkv.keyspace.slots import CopyAttempt, decode_slot_record, encode_slot_record
-from respkv.shard.protocol.migration import REFUSED, Chunk, Stage, not_caught_up, request_args
-from respkv.shard.state import migration as ops
-from respkv.storage.engine import Row
+from respkv.keyspace.slots import decode_slot_record, encode_slot_record
+from respkv.shard.protocol.migration import REFUSED, Stage, not_caught_up, request_args
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.shard.migration.support import MigrationSim, movers_paused
 
 MOVING = ("g", "c")  # both of shard 1
 NEIGHBOR = next(str(n) for n in range(99_999) if slot_of(b"%d" % n) == slot_of(b"g") ^ 1)  # shares a bucket
-
-
-class EarlierStage(msgspec.Struct, array_like=True, tag="Stage"):
-    """`Stage` as release 0.2 decodes it."""
-
-    attempt: CopyAttempt
-    number: int
-    rows: list[Row]
-    chunk: Chunk | None = None
 
 
 @pytest.fixture
@@ -105,25 +94,3 @@ def test_a_flush_of_the_target_makes_an_earlier_release_refuse_the_attempt(sim, 
         assert record.parts < 0
         monkeypatch.setattr(type(db), "read_slot_record", lambda _: replace(record, flushed=frozenset()))
         assert sim.on(2, request_args(Stage(attempt, record.part_count, []))) == REFUSED
-
-
-def test_a_target_that_ignores_purges_gets_a_new_attempt_and_the_cause_is_reported(sim, monkeypatch):
-    def decode_stage(encoded):
-        return Stage(*msgspec.structs.astuple(msgspec.msgpack.decode(encoded, type=EarlierStage)))
-
-    monkeypatch.setattr(ops, "decode_stage", decode_stage)
-    sim("SET {g}kept v")
-    staged(sim)
-    for _ in range(2):
-        sim("SET {g}flushed v", 1)
-        sim.run_until(lambda: len(sim.machine(2).engine) == 2)
-        attempt = sim.machine(2).db.slot_record.attempt
-        sim.on(1, "FLUSHDB", 1)
-        sim.run_until(lambda: sim.machine(2).db.slot_record.attempt != attempt)  # noqa: B023
-    assert sim.run_until(lambda: sim.problem, seconds=0.2) == (
-        "the copy has started again 2 times, because a database was flushed, and the target shard's leader runs an"
-        " earlier release"
-    )
-    sim.wait_until_staged()
-    hand_over(sim)
-    assert (sim("GET {g}kept"), sim("GET {g}flushed", 1)) == (b"v", None)
