@@ -15,7 +15,7 @@ from tests.sim.mutations.planting import Replace, mutation, wrap
 
 @mutation("a node without a replica never asks for a lost outcome")
 def outcomes_never_queried(replace: Replace) -> None:
-    replace(OutcomeClient, "can_query", lambda _self, _peer: False)
+    replace(OutcomeClient, "_query_replicas", lambda _self: None)
 
 
 @mutation("an outcome query is answered without searching the log")

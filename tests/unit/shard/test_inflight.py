@@ -35,7 +35,7 @@ class Node:
     """A node that forwards batches to `a`, the leader in `TERM`."""
 
     def __init__(self, *, follows_log=True):
-        leadership = MagicMock(follows_log=follows_log, applied=10 if follows_log else -1)
+        leadership = MagicMock(follows_log=follows_log)
         self.inflight = InFlightBatches(MagicMock(), leadership, send=MagicMock(), wake=MagicMock())
 
     def queue(self, *, tracks=False):
@@ -43,9 +43,9 @@ class Node:
         self.inflight.add(ClientBatch([Ops([[b"INCR", b"a"]])], [(client, 7)], [client], DEADLINE, 5))
         return client
 
-    def forward(self, request=1, *, term=TERM, sent_after=-1, tracks=False):
+    def forward(self, request=1, *, term=TERM, tracks=False):
         client = self.queue(tracks=tracks)
-        self.inflight.forwarded(request, "a", term, sent_after)
+        self.inflight.forwarded(request, "a", term, 10)
         return client
 
     def happen(self, events):
@@ -100,18 +100,10 @@ def test_a_batch_of_a_node_that_follows_its_log(events, state):
     assert node.inflight.needs_log == ("LOG" in state)
 
 
-@pytest.mark.parametrize(
-    ("sent_after", "events", "state"),
-    [
-        (0, "snapshot term", "RESPONSE_OR_QUERY"),
-        (0, "link term", "QUERY"),
-        (-1, "", "RESPONSE"),
-        (-1, "link", "unknown"),
-    ],
-)
-def test_a_batch_of_a_node_without_a_replica(sent_after, events, state):
+@pytest.mark.parametrize(("events", "state"), [("snapshot term", "RESPONSE_OR_QUERY"), ("link term", "QUERY")])
+def test_a_batch_of_a_node_without_a_replica(events, state):
     node = Node(follows_log=False)
-    client = node.forward(sent_after=sent_after)
+    client = node.forward()
     node.happen(events)
     assert node.state_of(client) == state
 
@@ -125,7 +117,7 @@ def test_an_overdue_batch_is_queried_and_never_retried(events, state):
     node.happen(events)
     forward = node.inflight.forwards[1]
     node.inflight.delayed(forward, DEADLINE)
-    assert (forward.awaiting, forward.sent_after) == (Awaiting[state], 10)
+    assert forward.awaiting is Awaiting[state]
     node.inflight.reported_not_applied([1], lambda _term: False)
     assert (client.replies, node.inflight.queue) == ([errors.timeout(), NOT_RETRIED], [])
 
@@ -187,7 +179,7 @@ def test_a_batch_of_reads_is_not_overtaken_by_one_that_was_sent_before_it():
     node.forward(1)
     reads = ClientBatch([Ops([[b"HGETALL", b"a"]])], [(reader, 7)], [reader], DEADLINE, 5)
     node.inflight.put_back([reads])  # as for a read that the leader has found too slow
-    node.inflight.forwarded(2, "a", TERM, -1)
+    node.inflight.forwarded(2, "a", TERM, 10)
     node.inflight.complete_forwarded(1, encode_replies([1]))
     node.happen("link term")
     assert (reader.replies, node.inflight.queue) == ([], [reads])
@@ -197,7 +189,7 @@ def test_a_batch_that_outlasts_several_leaders_eventually_fails():
     node = Node()
     client, inflight = node.queue(), node.inflight
     for lost in range(1, LEADERS_MAX + 1):
-        inflight.forwarded(lost, "a", lost, -1)
+        inflight.forwarded(lost, "a", lost, 10)
         inflight.resolve_older(lost + 1)
         inflight.fail_overdue(lost - 0.5)
         inflight.postpone(lost + 1.0)
