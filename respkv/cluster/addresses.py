@@ -49,13 +49,13 @@ class Addresses:
         recorded, own, report = topology.node(name), self.moved_to(topology), reports.get(name)
         if name == self._config.node:
             return own or recorded
-        if not (own is not None if report is None else report.has_moved):
+        if report is not None:
+            return report.moved_to or recorded
+        if own is None:
             return recorded
-        if report is not None and report.moved_to is not None:
-            return report.moved_to
         if name in self._configured and not self._is_as_configured(recorded):
             return self._configured[name]
-        return recorded if report is not None else Node(name, recorded.host, 0, 0, 0)  # 0.7.0 does not say where it is
+        return Node(name, recorded.host, 0, 0, 0)
 
     def _is_as_configured(self, recorded: Node) -> bool:
         return self._configured[recorded.id] == recorded

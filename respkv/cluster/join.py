@@ -24,8 +24,9 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         version: the newest cluster version that the node supports.
         election_timeout_ms: must be the same on all nodes.
-        tls_cluster: the node's option `tls-cluster`; empty from an older release.
+        tls_cluster: the node's option `tls-cluster`.
         lacks_credentials: the node's configuration has no `requirepass`, `user` or `aclfile`.
+        protocol: the node's protocol revision. 0.9.0 sends none.
     """
 
     node: Node
@@ -35,6 +36,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     nonce: bytes
     tls_cluster: str = ""
     lacks_credentials: bool = False
+    protocol: int = 4
 
 
 def sign_request(secret: str, request: bytes) -> bytes:

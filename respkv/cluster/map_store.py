@@ -25,14 +25,11 @@ class StoredMap(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file.
 
     Attributes:
-        is_new: this release of respkv created the data directory, and no peer seen so far has a directory from an
-            earlier release. A cluster in which that holds for all nodes raises its cluster version automatically.
         before_removal: if `map` has removed this node, the last map in which the node was a member. `respkv recover`
             needs it if this directory is a backup and a node was started on it by mistake.
     """
 
     map: ClusterMap
-    is_new: bool = False
     before_removal: ClusterMap | None = None
 
 
@@ -72,7 +69,6 @@ class MapStore:
 
     Attributes:
         current: the map in effect.
-        is_new: this release created the data directory, and no peer seen so far has one from an earlier release.
         marked_version: the highest version for which `mark` has succeeded since the node started, or 0.
     """
 
@@ -86,7 +82,6 @@ class MapStore:
         node: str = "",
     ) -> None:
         self.current = effective(stored.map, configured)
-        self.is_new = stored.is_new
         self.marked_version = 0
         self._directory = directory
         self._configured = configured
@@ -97,8 +92,6 @@ class MapStore:
         self._watchers: list[Callable[[ClusterMap], None]] = []
         if self.current.version > FIRST_VERSION:
             self.mark(self.current.version)
-        elif self.is_new:
-            self._store(stored)
 
     def watch(self, changed: Callable[[ClusterMap], None]) -> None:
         """Calls `changed` with the current map now, and with every later one."""
@@ -118,7 +111,7 @@ class MapStore:
         stored = StoredMap(map=cluster_map, before_removal=self._before_removal)
         if not (self.mark(cluster_map.version) and self._store(stored)):
             return False
-        self.current, self.is_new = cluster_map, False
+        self.current = cluster_map
         log.info("map_adopted", revision=cluster_map.revision, epoch=cluster_map.topology.epoch)
         for changed in self._watchers:
             changed(cluster_map)
@@ -134,20 +127,11 @@ class MapStore:
         Returns false if the disk is full. Raises OSError.
         """
         if self.marked_version < version:
-            stored = StoredMap(map=self.current, is_new=self.is_new)
+            stored = StoredMap(map=self.current)
             if not (self._try_write(lambda: self._mark(version)) and self._store(stored)):
                 return False
             self.marked_version = version
         return True
-
-    def note_older_directory(self) -> None:
-        """Clears `is_new` because a peer's data directory is from an earlier release.
-
-        The cluster version is then no longer raised automatically, but only by the operator.
-        """
-        if self.is_new:
-            self.is_new = False
-            self._store(StoredMap(map=self.current))
 
     def _store(self, stored: StoredMap) -> bool:
         return read(self._directory) == stored or self._try_write(lambda: write(self._directory, stored, self._disk))

@@ -62,7 +62,7 @@ def to_info(status: ClusterStatus) -> dict[str, object]:
 
 
 def from_info(info: Mapping[str, str]) -> ClusterStatus | None:
-    """Parses the INFO sections `respkv` and `membership`. Returns None if they are absent (older releases) or invalid.
+    """Parses the INFO sections `respkv` and `membership`. Returns None if they are absent or invalid.
 
     INFO reports neither the last finished change nor warnings, so the result's `last_change` and `warnings` are empty.
     """

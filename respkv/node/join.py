@@ -19,6 +19,7 @@ from respkv.cluster.topology import Node
 from respkv.config import Config, ConfigError
 from respkv.errors import is_unknown_command
 from respkv.net.listener import listen
+from respkv.net.schema import PROTOCOL_REVISION
 from respkv.shard.replica.errors import StartError
 from respkv.system.clock import Clock
 
@@ -92,6 +93,7 @@ def _ask(config: Config, member: Address) -> ClusterMap:
                 nonce=os.urandom(16),
                 tls_cluster=config.tls_cluster,
                 lacks_credentials=not (config.requirepass or config.user or config.aclfile),
+                protocol=PROTOCOL_REVISION,
             )
         )
         reply = client.call("CLUSTER", "JOIN", request, sign_request(secret, request))
@@ -122,5 +124,5 @@ def _own_node(config: Config, local_host: str) -> Node:
 
 def _explain(error: ClientError) -> str:
     if error.code == "NOAUTH" or is_unknown_command(error):
-        return "it is not a respkv node, or its version cannot add nodes: upgrade the cluster first"
+        return "it is not a respkv node of a supported release"
     return str(error).removeprefix("ERR ")

@@ -15,8 +15,7 @@ incarnation of its journal. A node that has lost its journal has another incarna
 from an outdated map, after that shard has gained replicas or slots. All replicas of a removed shard are dropped.
 
 The tombstone is a shard tombstone (`respkv.raft`). The cluster map counts as *changed* from the first online membership
-change on. No replica is created or dropped before that, so until then the journal keeps the format that older releases
-can read.
+change on. No replica is created or dropped before that.
 
 A replica that is empty and does not vote when the node first sees a changed map is dropped as well. The node may have
 created it from outdated startup options after losing its disk, and will be invited if it is still a member. If those

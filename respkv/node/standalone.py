@@ -106,7 +106,7 @@ class _MapReceiver:
         self.has_map = asyncio.Event()
         self._config = config
         self._peers = peers
-        self._status = Status(revision=0, cluster="", founding=founding, is_new=True, is_standalone=True)
+        self._status = Status(revision=0, cluster="", founding=founding, is_standalone=True)
 
     def link_up(self, name: str, _version: int, /) -> None:
         self._peers.send_control(name, (STATUS, msgspec.msgpack.encode(self._status)))

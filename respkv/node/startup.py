@@ -117,11 +117,9 @@ def load_map(directory: Path, configured: Topology, joined: ClusterMap | None = 
     if stored is not None:
         return replace(stored, map=map_store.effective(stored.map, configured))
     initial = ClusterMap.initial(configured)
-    if _has_data(directory):
-        return StoredMap(map=initial)
-    if len(configured.nodes) == 1:
+    if len(configured.nodes) == 1 and not _has_data(directory):
         return StoredMap(map=replace(initial, version=NEWEST_VERSION))
-    return StoredMap(map=initial, is_new=True)
+    return StoredMap(map=initial)
 
 
 def warn_about_cluster(config: Config, topology: Topology) -> None:

@@ -5,6 +5,14 @@ from __future__ import annotations
 from respkv.cluster.map import ClusterMap
 
 
+def outdated_reason(name: str) -> str:
+    """Returns why node `name`, whose protocol revision is below `OLDEST_PROTOCOL`, is refused."""
+    return (
+        f"node {name} runs a release before 0.9.0: upgrade all nodes to 0.9.0 first, or stop all nodes and start them"
+        " with this release"
+    )
+
+
 def rejection_reason(cluster_map: ClusterMap, name: str, founding: str, version: int) -> str | None:
     """Returns why node `name` must not exchange traffic with a node that has `cluster_map`, or None if it may.
 

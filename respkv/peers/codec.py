@@ -15,8 +15,7 @@
 | 11        | `ByProtocol` | the encoded list of its RESP2 and RESP3 forms        |
 
 The classes are those of `respkv.reply`, for RESP replies such as simple strings, errors and RESP3 sets and maps.
-Decoding produces only these types and MessagePack's own. A Python set arrives as a list. Extension 11 needs
-cluster version 3, as do the commands that return it.
+Decoding produces only these types and MessagePack's own. A Python set arrives as a list.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ journal starts a new incarnation, which is safe because that can only suspend a 
 
 Under `configurations`, the file also keeps the newest committed members that each of the node's replicas knows. A
 replica needs them when its data has no configuration: before the shard's first configuration entry, before it has
-received the shard's data, and after corruption. Earlier versions ignore this field.
+received the shard's data, and after corruption.
 """
 
 from __future__ import annotations

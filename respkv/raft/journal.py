@@ -74,7 +74,7 @@ class Journal:
         receipt: the file of the receipt, which the journal's owner syncs periodically.
         resizer: grows and shrinks the segment files.
         corruption: what opening has found, if it had to salvage the journal.
-        has_missing_records: the files record missing entries, so earlier versions cannot read them until a `rewrite`.
+        has_missing_records: the files record missing entries, until the next `rewrite`.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
 """The journal's outline, which lets a node tell what a corrupt frame has cost it (`respkv.raft.salvage`).
 
-An outline is the MessagePack payload of a `BASE` record with index 0. Replay ignores such a record, in earlier versions
-too. It repeats what the journal records before it say, so losing it loses nothing.
+An outline is the MessagePack payload of a `BASE` record with index 0. Replay ignores such a record. It
+repeats what the journal records before it say, so losing it loses nothing.
 """
 
 from __future__ import annotations

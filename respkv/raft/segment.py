@@ -65,7 +65,7 @@ TRUNCATE = 4  # entries from index on are removed
 LOST = 5  # all entries are removed and the log is empty again
 VOTER_STATUS = 6  # index is the replica's `VoterStatus`; not written for a replica that has always been a voter
 TOMBSTONE = 7  # the replica was removed (`respkv.raft.log.Tombstone`); any later record of the shard starts a new log
-# These occur only after a salvage, until the journal is rewritten. Earlier versions take them for corruption.
+# These occur only after a salvage, until the journal is rewritten.
 MISSING = 8  # like ENTRY, for a missing entry; it has no payload
 RESTORED = 9  # the command of a missing entry; the entries after it stay
 

@@ -2,8 +2,7 @@
 
 The *size* of a step is the number of keys that it copies, where pages and large values count as several. Steps are
 weighed once by their slots and once by their sizes, each times the replicas that receive them, and the lower result
-counts. Slots alone run ahead if the data is skewed. Sizes alone ignore the fixed cost of a step, and earlier releases
-do not report them.
+counts. Slots alone run ahead if the data is skewed. Sizes alone ignore the fixed cost of a step.
 """
 
 from __future__ import annotations

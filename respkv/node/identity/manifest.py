@@ -7,8 +7,8 @@ cluster with the same node names, cannot be detected locally; `respkv.node.ident
 peers.
 
 The file is checksummed JSON (`respkv.fileio.checkedfile`). It is in `journal/` so that every copy of the journal
-includes it. Earlier respkv releases ignore it. For a directory without one, the members and the owner are inferred from
-the peers that its journal records.
+includes it. For a directory without one, as 0.1.0 wrote them, the members and the owner are inferred from the
+peers that its journal records.
 """
 
 from __future__ import annotations

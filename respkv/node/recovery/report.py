@@ -51,7 +51,7 @@ def actions(plan: RecoveryPlan, survivors: Sequence[Survivor]) -> list[str]:
     if before.change is not None:
         lines.append(f"abandon the change `{before.change.title}`")
     if before.version < plan.map.version:
-        lines.append(f"raise the cluster version to {plan.map.version}, which older releases cannot open")
+        lines.append(f"raise the cluster version to {plan.map.version}")
     return lines
 
 

@@ -90,7 +90,7 @@ def is_unused_since_recovery(directory: Path) -> bool:
 def begin(directory: Path, pending: Pending, disk: Disk) -> None:
     """Stores the plan in a locked directory, in which no node can then start until `finish`. Raises OSError."""
     shards = len(pending.plan.map.topology.live_shards)
-    shard_count.mark(directory, shards, disk, pending.plan.map.version)  # earlier versions would ignore the plan
+    shard_count.mark(directory, shards, disk, pending.plan.map.version)
     checkedfile.write(_path_in(directory), pending, disk, mode=0o644, twice=True)
 
 

@@ -13,13 +13,15 @@ import structlog
 from respkv import errors
 from respkv.address import is_loopback
 from respkv.cluster.join import REQUEST_BYTES_MAX, JoinRequest, sign_request, sign_response
-from respkv.cluster.map import ClusterMap
+from respkv.cluster.map import OLDEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
 from respkv.commands.core.table import command
 from respkv.config import Config, ConfigError
 from respkv.config.guessable import GUESSABLE, is_example_secret, weakness
 from respkv.config.live import Live
 from respkv.control.membership.changes import MembershipChanges
+from respkv.net.schema import OLDEST_PROTOCOL
+from respkv.peers.admission import outdated_reason
 from respkv.peers.peers import Peers
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
@@ -94,6 +96,8 @@ def _parse(data: bytes, config: Config, cluster_map: ClusterMap) -> JoinRequest:
         request = msgspec.msgpack.decode(data, type=JoinRequest)
     except (ValueError, RecursionError) as error:
         raise errors.generic(f"invalid join request: {error}") from None
+    if request.protocol < OLDEST_PROTOCOL or request.version < OLDEST_VERSION:
+        raise errors.generic(outdated_reason(request.node.id))
     if request.version < cluster_map.version:
         raise errors.generic(f"the cluster has version {cluster_map.version}; upgrade respkv on the new node")
     if request.election_timeout_ms != config.election_timeout_ms:

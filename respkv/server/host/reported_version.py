@@ -15,6 +15,7 @@ from collections.abc import Callable
 import structlog
 from msgspec.structs import replace
 
+from respkv.cluster.map import FIRST_VERSION
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ReportView
 from respkv.config.live import Live
@@ -46,6 +47,6 @@ class ReportedVersion:
 
     def _choose(self) -> str:
         cluster_map = self._maps.current
-        if self._maps.is_new or len(cluster_map.topology.nodes) == 1:
+        if cluster_map.version == FIRST_VERSION or len(cluster_map.topology.nodes) == 1:
             return self._config.config.redis_version
         return with_agreed_redis_version(cluster_map, self._view()).redis_version or REDIS_VERSION

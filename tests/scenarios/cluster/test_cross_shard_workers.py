@@ -145,7 +145,6 @@ def test_the_next_worker_is_woken_if_the_node_of_the_first_freezes_or_dies():
 
 @finds("woken_peek_is_never_overdue")
 def test_no_job_is_stranded_by_nodes_that_pass_on_no_wake_up():
-    """Those of release 0.4.0 do not."""
     with MUTATIONS["wake_up_is_not_passed_on"].planted(), Sim(shards=3) as sim:
         for worker in block(sim, "ba"):
             sim.call("c", PUSH)

@@ -54,7 +54,7 @@ def test_a_secret_that_cannot_be_encoded_is_refused(option: str) -> None:
 
 
 @pytest.mark.parametrize("member", ["no", "optional", "yes"])
-@pytest.mark.parametrize("joining", ["", "no", "optional", "yes"])
+@pytest.mark.parametrize("joining", ["no", "optional", "yes"])
 def test_a_node_cannot_join_if_tls_would_keep_it_from_connecting(member: str, joining: str) -> None:
     config = dataclasses.replace(load(environ={}), tls_cluster=member)
     topology = Topology.from_config(config)
@@ -72,3 +72,14 @@ def test_a_node_cannot_join_if_tls_would_keep_it_from_connecting(member: str, jo
             cluster_join._parse(*arguments)
     else:
         assert cluster_join._parse(*arguments) == request
+
+
+def test_a_join_request_that_shows_an_old_release_is_refused() -> None:
+    config = load(environ={})
+    topology = Topology.from_config(config)
+    timeout_ms = config.election_timeout_ms
+    request = {"node": topology.nodes[0], "zone": "", "version": 5, "election_timeout_ms": timeout_ms, "nonce": b""}
+    cluster_join._parse(msgspec.msgpack.encode(request), config, ClusterMap.initial(topology))  # as 0.9.0 sends it
+    for old in ({"version": 4}, {"protocol": 3}):
+        with pytest.raises(RespError, match=r"upgrade all nodes to 0\.9\.0 first, or stop all nodes"):
+            cluster_join._parse(msgspec.msgpack.encode(request | old), config, ClusterMap.initial(topology))

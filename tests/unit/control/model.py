@@ -50,7 +50,7 @@ class Model:
 
     @property
     def status(self) -> ClusterStatus:
-        return status_of(self.map, self.view, "n1", lambda _node: 0, lambda _shard: None, {})
+        return status_of(self.map, self.view, "n1", lambda _node: 0, {})
 
     def has_quorum(self, voters: Iterable[str]) -> bool:
         return sum(-1 if name in self.dead else 1 for name in voters) > 0

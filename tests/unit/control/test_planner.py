@@ -325,7 +325,7 @@ def test_a_rollback_does_not_add_a_replica_that_was_already_removed() -> None:
 # -- the version
 
 
-def test_version_one_refuses_changes_until_every_live_node_runs_this_release() -> None:
+def test_the_first_version_refuses_changes_until_it_is_raised() -> None:
     model = Model(3, 1, 3)
     model.map, model.old = replace(model.map, version=1), {"n3"}
     for request in (join(node(4)), replicas(1), remove("n3"), partial(planner.set_address, node=node(2, 7000))):
@@ -382,7 +382,7 @@ def test_two_nodes_exchange_their_addresses_one_at_a_time(evidence: str) -> None
     model.dead = {"n3"} if evidence == "down" else set()
     view = model.view
     if evidence == "moved":
-        view = ReportView(view.versions, {**view.reports, "n3": Report(has_moved=True)})
+        view = ReportView(view.versions, {**view.reports, "n3": Report(moved_to=node(2))})
     plan, changed = first(model.map, view)
     assert "respkv node address n3" in plan.warnings[0]
     model.commit(changed)
