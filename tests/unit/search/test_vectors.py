@@ -169,7 +169,7 @@ print(len(os.listdir("/proc/self/task")), "OPENBLAS_NUM_THREADS" in os.environ)
 
 @pytest.mark.slow
 def test_growing_and_restored_graphs_keep_the_heap_intact() -> None:
-    """With usearch 2.26.0, which `make lowest` installs, the process aborts unless the graphs enable key lookups."""
+    """With usearch 2.26.0, the process aborts. `make lowest` runs this with the oldest release that we accept."""
     code = """
 vectors, check = open_vectors(field), lambda: None
 for end in (1500, 1800):
