@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Any, Final, Self
-from urllib.parse import unquote, urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 
 import hiredis
 
@@ -105,6 +105,20 @@ def uses_tls(url: str) -> bool:
     return url.partition("://")[0].lower() in _TLS_SCHEMES
 
 
+def split_url(url: str) -> SplitResult:
+    """Splits one server's URL, whose scheme is optional. Raises ValueError, which never quotes the URL."""
+    try:
+        parts = urlsplit(url if "://" in url else f"redis://{url}")
+        _ = parts.port  # validates it
+    except ValueError:
+        raise ValueError(f"{_URL_FORM}: the host or port is invalid; {_ENCODE}") from None
+    if "@" in parts.path + parts.query + parts.fragment:
+        raise ValueError(f"{_URL_FORM}: {_ENCODE}")
+    if parts.scheme not in (*_PLAIN_SCHEMES, *_TLS_SCHEMES) or not parts.hostname:
+        raise ValueError(_URL_FORM)
+    return parts
+
+
 @dataclass(frozen=True)
 class Address:
     """A server to connect to, with the credentials to use, and the TLS context with the options that it was made of.
@@ -130,20 +144,12 @@ class Address:
         The reason never quotes the URL, because the password can be anywhere in a malformed one. A `rediss` URL may
         have `TlsOptions` as query parameters. `valkey` and `valkeys` are synonyms of the two schemes.
         """
-        try:
-            parts = urlsplit(url if "://" in url else f"redis://{url}")
-            port = parts.port or 6379
-        except ValueError:
-            raise ValueError(f"{_URL_FORM}: the host or port is invalid; {_ENCODE}") from None
-        if "@" in parts.path + parts.query + parts.fragment:
-            raise ValueError(f"{_URL_FORM}: {_ENCODE}")
-        if parts.scheme not in (*_PLAIN_SCHEMES, *_TLS_SCHEMES) or not parts.hostname:
-            raise ValueError(_URL_FORM)
+        parts = split_url(url)
         if parts.path not in ("", "/", "/0"):
             unwanted = "a database number" if parts.path[1:].isdigit() else "a path"
             raise ValueError(f"{_URL_FORM}, without {unwanted}")
         password = unquote(parts.password or "", errors="surrogateescape")
-        address = cls(parts.hostname, port, password, unquote(parts.username or ""))
+        address = cls(parts.hostname or "", parts.port or 6379, password, unquote(parts.username or ""))
         return address.with_tls(TlsOptions.from_query(parts.query)) if parts.scheme in _TLS_SCHEMES else address
 
     def with_tls(self, options: TlsOptions) -> Address:

@@ -10,24 +10,16 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from respkv.admin.client import uses_tls
+from respkv.admin.client import split_url, uses_tls
 
 _NEXT_URL: Final = re.compile(r",\s*(?=[a-zA-Z]+://)")
-_PARTS: Final = re.compile(r"(?P<scheme>[a-zA-Z]+://)?(?P<login>.*@)?(?P<hosts>[^?]*)(?P<query>.*)", re.DOTALL)
 _FIRST_LOGIN: Final = re.compile(r"(?:[a-zA-Z]+://)?([^@]+@)")
 _DATABASE: Final = re.compile(r"[0-9]{1,9}")
 
 
 def split_list(text: str) -> list[str]:
     """Returns one URL for each node. Raises ValueError, which never quotes `text`, because it may hold a password."""
-    urls = []
-    for url in _NEXT_URL.split(text):
-        scheme, login, hosts, query = _parts(_without_repeated_login(url))
-        nodes = [node.strip() for node in hosts.split(",")]
-        _, slash, database = nodes[-1].partition("/")
-        for node in nodes:
-            path = "" if "/" in node else slash + database
-            urls.append(f"{scheme or 'redis://'}{login}{node}{path}{query}")
+    urls = [node for url in _NEXT_URL.split(text) for node in _nodes(_without_repeated_login(url))]
     if len(urls) == 1:
         return [text]  # as it was typed, so that messages can quote it
     if len(set(map(uses_tls, urls))) > 1:
@@ -35,6 +27,16 @@ def split_list(text: str) -> list[str]:
     if len({split_database(url)[1] for url in urls}) > 1:
         raise ValueError("names different databases; give all nodes the same one")
     return urls
+
+
+def _nodes(url: str) -> list[str]:
+    """Returns one URL for each host of `url`. `urlsplit` accepts only one host, so they are separated first."""
+    login, at, rest = url.rpartition("@")
+    hosts, mark, query = rest.partition("?")
+    first, *others = (host.strip() for host in hosts.split(","))
+    head = split_url(f"{login}{at}{first}{mark}{query}")
+    nodes = [head, *(split_url(f"{head.scheme}://{''.join(head.netloc.rpartition('@')[:2])}{host}") for host in others)]
+    return [node._replace(path=node.path or nodes[-1].path, query=head.query).geturl() for node in nodes]
 
 
 def _without_repeated_login(url: str) -> str:
@@ -47,21 +49,15 @@ def split_database(url: str) -> tuple[str, int | None]:
 
     Database 0 counts as none, because many URLs end in `/0` by default.
     """
-    scheme, login, node, query = _parts(url)
-    parameters = query.removeprefix("?").split("&")
+    parts = split_url(url)
+    parameters = parts.query.split("&")
     named = [each.removeprefix("db=") for each in parameters if each.startswith("db=") and each != "db="]
-    host, _, path = node.partition("/")
-    if _DATABASE.fullmatch(path):
-        node, named = host, [*named, path]
+    if _DATABASE.fullmatch(path := parts.path.removeprefix("/")):
+        parts, named = parts._replace(path=""), [*named, path]
     if not named:
         return url, None
     if not all(map(_DATABASE.fullmatch, named)) or len(set(map(int, named)) - {0}) > 1:
         raise ValueError("must name one database, by its number")
     query = "&".join(each for each in parameters if not each.startswith("db="))
-    return f"{scheme}{login}{node}{'?' if query else ''}{query}", max(map(int, named)) or None
-
-
-def _parts(url: str) -> tuple[str, ...]:
-    match = _PARTS.fullmatch(url)
-    assert match is not None  # every part is optional
-    return match.groups("")
+    rest = parts._replace(query=query).geturl()
+    return rest if "://" in url else rest.removeprefix("redis://"), max(map(int, named)) or None

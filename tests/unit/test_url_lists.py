@@ -20,6 +20,7 @@ def test_a_comma_in_a_login_or_query_separates_nothing(url):
 @pytest.mark.parametrize(
     ("text", "urls"),
     [
+        ("redis://[::1]:1,[::2]:2/3", "redis://[::1]:1/3 redis://[::2]:2/3"),
         ("a:1, [::1]:2", "redis://a:1 redis://[::1]:2"),
         ("rediss://u:p,q@a,b/2?sni=c", "rediss://u:p,q@a/2?sni=c rediss://u:p,q@b/2?sni=c"),
         ("redis://:p,q@a/1,valkey://:r@b/1", "redis://:p,q@a/1 valkey://:r@b/1"),
@@ -55,6 +56,20 @@ def test_the_database_is_in_the_path_or_the_query(url, rest, database):
 def test_an_unclear_database_is_rejected(url):
     with pytest.raises(ValueError, match="one database"):
         split_database(url)
+
+
+@pytest.mark.parametrize("split", [split_list, split_database])
+@pytest.mark.parametrize("login", [":hush/1@", ":hush?@", ":hush#@", ":[hush@", ":hush\u2100@", ":hush"])
+def test_a_malformed_login_is_rejected_without_showing_it(split, login):
+    with pytest.raises(ValueError, match="percent-encode") as caught:
+        split(f"redis://{login}a,b")
+    assert "hush" not in str(caught.value)
+
+
+@pytest.mark.parametrize("text", ["a,", ",a", "redis://a,/2"])
+def test_an_empty_host_is_rejected(text):
+    with pytest.raises(ValueError, match="must look like"):
+        split_list(text)
 
 
 @pytest.mark.parametrize("first", ["redis://u@a", "u@a", "u@a:1", "a"])
