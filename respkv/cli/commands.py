@@ -122,15 +122,15 @@ its input, or shows a prompt with history and Tab completion. SUBSCRIBE and
 MONITOR print messages until Ctrl-C, which also ends a blocked command.
 
 In the input, each error is also printed on standard error with its line number,
-and the next line runs. The rest is not sent if the connection breaks, or if a
-command fails on which later lines depend: SELECT, SWAPDB, MULTI, DISCARD, WATCH,
-UNWATCH, AUTH, HELLO, RESET, a misspelling of these, or a transaction with one of
+and the next line runs. The rest is not sent if the connection breaks, if a
+command is unknown, or if one fails on which later lines depend: SELECT, SWAPDB,
+MULTI, DISCARD, WATCH, UNWATCH, AUTH, HELLO, RESET, or a transaction with one of
 them. A SELECT after MULTI is first tried on a second connection.
 
-The input may be UTF-16, and have byte-order marks, CRLF or CR line ends, and
-comment lines that start with #. A line is rejected if it has unbalanced quotes,
-a stray CR or byte-order mark, "# text" after a command, or CLIENT REPLY OFF or
-SKIP. Nothing of a file is then sent; a pipe stops at that line.
+The input may be UTF-16, and have byte-order marks, CRLF line ends, and comment
+lines that start with #. A line is rejected if it has unbalanced quotes, a stray
+CR or byte-order mark, "# text" after a command, or CLIENT REPLY OFF or SKIP.
+Nothing of a file is then sent; a pipe stops at that line.
 
 Each line waits for its reply, so load data with --pipe, which sends many
 commands at a time under the same rules. It also reads RESP, and ends with the

@@ -55,7 +55,7 @@ def test_the_output_is_that_of_redis_cli(single, capsysbinary, monkeypatch, flag
     ("words", "stdin"),
     [
         ("--pipe", b""),
-        ("--pipe", b"SET k a\nINCR k\r\n\nNOSUCH\nGET k"),
+        ("--pipe", b"SET k a\nINCR k\r\n\nGET\nGET k"),
         ("--pipe", b"SET k a\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\n\xff\r\n\0\r\n"),
         ("-x SET k", b"\xff\0\n"),
         ("-x ECHO", b""),

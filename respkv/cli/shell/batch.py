@@ -88,7 +88,7 @@ class Batch:
         if queued is not None and reply.kind == NULL:
             self._report(number, "the transaction was not applied, because a watched key has changed")
         if prerequisites.has_failed(words, reply, queued):
-            raise _Stopped(f"line {number} has failed, and the later lines depend on it, so they were not sent")
+            raise _Stopped(f"line {number} has failed, and the later lines may depend on it, so they were not sent")
 
     def _record(self, number: int, reply: Reply, *, is_exec_result: bool = False) -> None:
         """Counts a reply, and prints its errors with the lines of their commands."""
@@ -112,8 +112,7 @@ class Batch:
 class PipelinedBatch(Batch):
     """Sends many commands at a time, accepts RESP too, and ends with redis-cli's summary.
 
-    A prerequisite is sent alone. So is the first command of each name: if its reply shows that it is a misspelled
-    prerequisite, the input stops there.
+    A prerequisite is sent alone. So is the first command of each name, so that the input stops at an unknown one.
     """
 
     def __init__(self, session: Session) -> None:

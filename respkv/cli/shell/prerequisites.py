@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from difflib import get_close_matches
 from typing import Final
 
 from respkv.cli.shell.replies import ARRAY, ERROR, Reply
 from respkv.errors import KnownError
 
 _NAMES: Final = ("select", "swapdb", "multi", "discard", "watch", "unwatch", "auth", "hello", "reset")
-_SIMILARITY_MIN: Final = 0.75  # one wrong letter in AUTH
 
 
 def is_prerequisite(words: Sequence[bytes]) -> bool:
@@ -20,7 +18,7 @@ def is_prerequisite(words: Sequence[bytes]) -> bool:
 def has_failed(words: Sequence[bytes], reply: Reply, queued: Sequence[Sequence[bytes]] | None) -> bool:
     """`queued` has the commands of the transaction that was open when `words` was sent.
 
-    An unknown command counts as the prerequisite that it resembles, as in `SELCT 9` and `MULTI;`.
+    An unknown command counts, because it may be a misspelled prerequisite.
     """
     name = _name(words)
     if name == "exec" and queued is not None:
@@ -29,9 +27,7 @@ def has_failed(words: Sequence[bytes], reply: Reply, queued: Sequence[Sequence[b
         return any(has_failed(*each, None) for each in zip(queued, reply.items, strict=False))
     if reply.kind != ERROR:
         return False
-    if KnownError.of(reply.text.decode(errors="replace")) is KnownError.UNKNOWN_COMMAND:
-        return bool(get_close_matches(name.partition(" ")[0], _NAMES, cutoff=_SIMILARITY_MIN))
-    return name in _NAMES
+    return name in _NAMES or KnownError.of(reply.text.decode(errors="replace")) is KnownError.UNKNOWN_COMMAND
 
 
 def _name(words: Sequence[bytes]) -> str:
