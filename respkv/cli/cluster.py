@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import secrets
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -273,31 +273,22 @@ def _hosts(hosts: str, count: int) -> list[str]:
 
 
 def _render(node: ClusterNode, cluster: Cluster, ports: Mapping[str, int], engine: str, settings: list[str]) -> str:
-    lines = [
-        f"# Node {node.id}, written by `respkv cluster`. `respkv example config` explains every key.",
-        "# Add options above [cluster].",
-        f'node = "{node.id}"',
-        'dir = "."  # the directory of this file',
-        *(f"{option} = {port}" for option, port in ports.items()),
-        *([f'engine = "{engine}"'] if engine != Config.engine else []),
-        *settings,
-        "",
-        "[cluster]  # the same on every node",
-        f'id = "{cluster.id}"',
-        f"secret = {tomlkit.string(cluster.secret).as_string()}",
-        *(
-            [f"alternate-secret = {tomlkit.string(cluster.alternate_secret).as_string()}"]
-            if cluster.alternate_secret
-            else []
-        ),
-        f"shards = {cluster.shards}",
-        f"replicas = {cluster.replicas}",
-    ]
-    for other in cluster.nodes:
-        lines += ["", "[[cluster.nodes]]"]
-        for field in dataclasses.fields(other):
-            value = getattr(other, field.name)
-            key = field.name.replace("_", "-")
-            if value != "":  # earlier versions reject keys that they do not know
-                lines.append(f'{key} = "{value}"' if isinstance(value, str) else f"{key} = {value}")
-    return "\n".join(lines) + "\n"
+    own = {"node": node.id, "dir": tomlkit.item(".").comment("the directory of this file"), **ports}
+    if engine != Config.engine:
+        own["engine"] = engine
+    shared = _table(cluster, ("id", "secret", "alternate_secret", "shards", "replicas"))
+    shared["nodes"] = [_table(each, (field.name for field in dataclasses.fields(each))) for each in cluster.nodes]
+    return "".join(
+        [
+            f"# Node {node.id}, written by `respkv cluster`. `respkv example config` explains every key.\n",
+            "# Add options above [cluster].\n",
+            tomlkit.dumps(own),
+            *(f"{line}\n" for line in settings),
+            "\n",
+            tomlkit.dumps({"cluster": tomlkit.item(shared).comment("the same on every node")}),
+        ]
+    )
+
+
+def _table(values: Cluster | ClusterNode, fields: Iterable[str]) -> dict[str, object]:
+    return {field.replace("_", "-"): value for field in fields if (value := getattr(values, field)) != ""}

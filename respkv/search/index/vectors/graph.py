@@ -20,7 +20,6 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
-import usearch
 from pyroaring import BitMap
 from usearch.index import Index, MetricKind, ScalarKind  # type: ignore[attr-defined]  # documented, but re-exported
 from xxhash import xxh3_64_intdigest
@@ -46,9 +45,6 @@ _COPY_SEARCH_WIDTH: Final = 8
 _DIGEST_MASK: Final = (1 << 24) - 1  # two bytes per node in a bitmap; in a full graph, 1.5 % of new vectors collide
 _VISIT_COST: Final = 128
 _INLINE_COST_MAX: Final = 8_000_000  # about one time slice
-# Without key lookups, a search in usearch 2.26.0 shrinks the array of row pointers and copies past its new end. Nothing
-# else needs them, and they cost about 60 bytes per node. An upgrade of respkv keeps the installed usearch.
-_NEEDS_KEY_LOOKUPS: Final = usearch.__version__ == "2.26.0"
 
 
 def search_cost(field: VectorField, width: int) -> int:
@@ -86,7 +82,7 @@ class Graph:
             dtype=self._scalar,
             connectivity=field.m,
             expansion_add=max(field.ef_construction, field.m),
-            enable_key_lookups=_NEEDS_KEY_LOOKUPS,
+            enable_key_lookups=False,  # they cost about 60 bytes per node
         )
 
     @property
