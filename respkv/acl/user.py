@@ -13,9 +13,8 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from typing import Final
 
-from respkv.acl.selector import DATABASE, SYNTAX, Denial, RuleError, Selector
+from respkv.acl.selector import DATABASE, SYNTAX, Denial, RuleError, Selector, as_unicode
 from respkv.commands.core.table import Spec
-from respkv.config.textfile import as_unicode
 
 DEFAULT: Final = b"default"
 

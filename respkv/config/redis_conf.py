@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from respkv.config.errors import ConfigError
+from respkv.config.errors import ConfigError, parsing
 from respkv.config.textfile import TRAILING_COMMENT, invisible_character, is_comment, to_utf8
 from respkv.quoting import UnbalancedQuotesError, split_words, without_quoted
 
@@ -29,17 +29,19 @@ class Directive(NamedTuple):
 def is_redis_conf(file: Path, data: bytes) -> bool:
     """Whether `data`, the content of `file`, is in Redis's format and not TOML.
 
-    Unless the name ends in `.toml`, the syntax of the first setting decides.
+    Unless the name ends in `.toml`, the syntax of the first setting decides. Raises ConfigError.
     """
     if file.suffix.lower() == ".toml":
         return False
-    first = next((line for _, line in _settings(data)), None)
+    first = next((line for _, line in _settings(file, data)), None)
     return file.suffix.lower() == ".conf" if first is None else not _TOML_LINE.match(first)
 
 
-def _settings(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yields the lines that are neither blank nor comments, with their numbers."""
-    for number, line in enumerate(to_utf8(data).splitlines(), 1):
+def _settings(file: Path, data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yields the lines that are neither blank nor comments, with their numbers. Raises ConfigError."""
+    with parsing(str(file)):
+        lines = to_utf8(data).splitlines()
+    for number, line in enumerate(lines, 1):
         if line.strip() and not line.lstrip().startswith(b"#"):
             yield number, line.strip()
 
@@ -65,7 +67,7 @@ class Reader:
     def read(self, file: Path, data: bytes, parents: tuple[Path, ...] = ()) -> None:
         """Adds the directives in `data`, the content of `file`, which the files `parents` include."""
         self.files.append(file)
-        for number, line in _settings(data):
+        for number, line in _settings(file, data):
             location = f"{file}:{number}"
             if advice := invisible_character(line.split()[0]):
                 raise ConfigError(location, advice)

@@ -33,10 +33,10 @@ def read_secrets(file: Path) -> tuple[str, str]:
     """
     data = _read(file, FILE_BYTES_MAX)
     try:
-        secrets = [line.strip() for line in to_utf8(data).decode().split("\n") if line.strip()]
+        secrets = [line.strip() for line in data.decode().split("\n") if line.strip()]
     except ValueError:
         raise ValueError(f"{file} is not text: write the output of `openssl rand -hex 32` to it") from None
-    if len(data) > FILE_BYTES_MAX or len(secrets) not in {1, 2}:
+    if len(secrets) not in {1, 2}:
         raise ValueError(
             f"{file} must hold the secret on one line, and at most an alternate secret on a second, without comments"
         )
@@ -45,11 +45,10 @@ def read_secrets(file: Path) -> tuple[str, str]:
 
 def read_password(file: Path) -> str:
     """Returns the only line of `file`. Raises ValueError, also for an empty file, which would mean no password."""
-    data = _read(file, FILE_BYTES_MAX)
-    password = to_utf8(data).rstrip(b"\r\n")
+    password = _read(file, FILE_BYTES_MAX).rstrip(b"\r\n")
     if not password.strip():
         raise ValueError(f"{file} is empty: write the password to it")
-    if len(data) > FILE_BYTES_MAX or len(password.splitlines()) > 1:
+    if len(password.splitlines()) > 1:
         raise ValueError(f"{file} must hold only the password, on one line and without comments")
     return password.decode(errors="surrogateescape")
 
@@ -57,9 +56,7 @@ def read_password(file: Path) -> str:
 def read_entries(file: Path) -> list[str]:
     """Returns the lines of `file` that are not empty or comments. Raises ValueError, also if there are none."""
     data = _read(file, _ENTRIES_BYTES_MAX)
-    if len(data) > _ENTRIES_BYTES_MAX:
-        raise ValueError(f"{file} is larger than {_ENTRIES_BYTES_MAX} bytes")
-    stripped = (line.strip().decode(errors="surrogateescape") for line in to_utf8(data).splitlines())
+    stripped = (line.strip().decode(errors="surrogateescape") for line in data.splitlines())
     if entries := [line for line in stripped if line and not line.startswith("#")]:
         return entries
     raise ValueError(f"{file} has no entries")
@@ -89,9 +86,13 @@ def _read_once(name: str) -> str:
 
 
 def _read(file: Path, bytes_max: int) -> bytes:
-    """Returns the content of `file`, or more than `bytes_max` bytes of it. Raises ValueError."""
+    """Returns the content of `file`, converted by `to_utf8`. Raises ValueError."""
     try:
         with file.open("rb") as opened:
-            return opened.read(bytes_max + 1)
+            if len(data := opened.read(bytes_max + 1)) <= bytes_max:
+                return to_utf8(data)
     except OSError as error:
         raise ValueError(f"{file}: {(error.strerror or str(error)).lower()}") from None
+    except ValueError as error:
+        raise ValueError(f"{file}: {error}") from None
+    raise ValueError(f"{file} is larger than {bytes_max} bytes")

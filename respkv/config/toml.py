@@ -1,4 +1,4 @@
-"""Reads the configuration file in any common encoding, and reports syntax errors with their line and likely cause."""
+"""Reads the configuration file in UTF-8 or UTF-16, and reports syntax errors with their line and likely cause."""
 
 from __future__ import annotations
 

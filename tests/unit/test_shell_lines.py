@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import io
-from itertools import islice
 
 import pytest
 
@@ -25,7 +24,7 @@ def read(data: bytes, stream=io.BytesIO):
 
 
 @pytest.mark.parametrize("stream", [io.BytesIO, Trickle])
-@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
 @pytest.mark.parametrize("mark", ["", "\ufeff"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 def test_encodings_and_line_ends_give_the_same_commands(encoding, mark, end, stream):
@@ -51,26 +50,24 @@ def test_values_are_unchanged(text, args, end):
     assert read(b"RPUSH k " + text + end) == [(1, [b"RPUSH", b"k", *args])]
 
 
-def test_a_key_from_a_list_with_crlf_does_not_end_its_line():
-    assert read(b"SET k\r 1 EX 5\n") == [(1, [b"SET", b"k", b"1", b"EX", b"5"])]
-
-
 @pytest.mark.parametrize(
     ("data", "problem"),
     [
-        (b"DEL a\rSET b 1\n", "line 1: the input mixes CR"),
-        (b"PING\n# title\rSELECT 9\n", "line 2: the input mixes CR"),
+        (b"DEL a\rSET b 1\n", "line 1: a CR is inside"),
+        (b"PING\n# title\rSELECT 9\n", "line 2: a CR is inside"),
         (b"SET a 1%bSELECT 9\n" % BOM, "line 1: a byte-order mark"),
         (b"# end%bSELECT 9\n" % BOM, "line 1: a byte-order mark"),
-        (b"PING\r\n" + "SELECT 9\r\n".encode("utf-16"), "line 2: the command's name is not ASCII"),
+        (b"PING\r\n" + "SELECT 9\r\n".encode("utf-16"), "line 2: the line is not UTF-8"),
         ("PING\n".encode("utf-16") + b"SELECT 9\r\n", "line 2: "),
         ("SELECT 9\n".encode("utf-32"), "line 1: the command's name is not ASCII"),
-        ("PING\nPING\nDEL ab".encode("utf-16")[:-1], "line 3: the input starts as UTF-16"),
-        ("PING\nPING\nDEL \ud800\n".encode("utf-16", "surrogatepass"), "line 3: the input starts as UTF-16"),
+        ("PING\nPING\nDEL ab".encode("utf-16")[:-1], "line 3: the text is neither"),
+        ("PING\nPING\nDEL \ud800\n".encode("utf-16", "surrogatepass"), "line 3: the text is neither"),
         ("\u200bSELECT 9\n".encode(), "line 1: the line contains U.200B"),
         (b"DEL tmp # but don't touch orders\n", "line 1: a comment must be on its own line"),
         (b"*2\r\n$4\r\nECHO\r\n$8\r\nFLUSHALL\r\n", "line 1: the input is in the Redis protocol"),
-        (b"PING\rSET a 'b\rPING\r", "line 2: unbalanced quotes"),
+        (b"DEL a\r  SET b 1\r", "line 1: a CR is inside"),
+        (b"# title\r DEL a\r", "line 1: a CR is inside"),
+        (b"PING\nSET a 'b\nPING\n", "line 2: unbalanced quotes"),
     ],
 )
 def test_ambiguous_lines_are_rejected(data, problem):
@@ -87,9 +84,3 @@ def test_a_command_is_yielded_as_soon_as_its_line_has_arrived(encoding):
     stream = Trickle("PING\nPING\n".encode(encoding))
     assert next(read_commands(stream)) == (1, [b"PING"])
     assert stream.tell() == len("PING\n".encode(encoding))
-
-
-def test_a_file_with_cr_line_ends_is_not_read_at_once():
-    stream = io.BytesIO(b"PING\r" * CHUNK_BYTES)
-    assert [number for number, _ in islice(read_commands(stream), 2)] == [1, 2]
-    assert stream.tell() < 2 * CHUNK_BYTES

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import codecs
+import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from io import BufferedIOBase
 from itertools import chain
 from typing import Final
 
-from respkv.config.textfile import TRAILING_COMMENT, invisible_character, utf16_encoding
+from respkv.config.textfile import TRAILING_COMMENT, UNDECODABLE, invisible_character
 from respkv.quoting import UnbalancedQuotesError, split_words, without_quoted
 
 CHUNK_BYTES: Final = 1 << 16
@@ -21,7 +22,7 @@ _RESP_HEADER: Final = re.compile(rb"\*\d+")
 _RESP_COUNT: Final = re.compile(rb"\*(\d{1,10})\r")
 _RESP_LENGTH: Final = re.compile(rb"\$(\d{1,10})\r")
 _JOINED_LINES: Final = (
-    (re.compile(rb"\r\S"), "the input mixes CR with other line ends; use one kind, or quote the value"),
+    (re.compile(rb"\r"), "a CR is inside the line; end lines with LF or CRLF, or quote the value"),
     (re.compile(rb"%b(?<=\S%b)" % (_BOM, _BOM)), "a byte-order mark is inside a word; end the line before it"),
 )
 _TRAILING_COMMENT: Final = re.compile(rb"#(?<=\s#)(?<!\s[Gg][Ee][Tt]\s#)\s+\S")  # SORT has the pattern `GET #`
@@ -119,7 +120,7 @@ def is_quit(words: Sequence[bytes]) -> bool:
 
 
 def _content(line: bytes) -> bytes:
-    return line[len(_prefix(_START, line)) :].rstrip(b"\r")
+    return line[len(_prefix(_START, line)) :].rstrip(b" \t\r")
 
 
 def _prefix(pattern: re.Pattern[bytes], line: bytes) -> bytes:
@@ -135,42 +136,21 @@ def _chunks(stream: BufferedIOBase, before_read: Callable[[], None]) -> Iterator
 
     start = stream.read(2)
     chunks = chain([start], iter(read, b""))
-    if encoding := utf16_encoding(start):
-        try:
-            yield from map(str.encode, codecs.iterdecode(chunks, encoding))
-        except UnicodeDecodeError as error:
-            yield error.object[: error.start].decode(encoding).encode()  # so that the error names the right line
-            raise InputError("the input starts as UTF-16, but is not valid here; save it as UTF-8") from None
-    else:
+    if (encoding := json.detect_encoding(start)) == "utf-8":
         yield from chunks
+        return
+    try:
+        yield from map(str.encode, codecs.iterdecode(chunks, encoding))
+    except UnicodeDecodeError as error:
+        yield error.object[: error.start].decode(error.encoding).encode()  # so that the error names the right line
+        raise InputError(UNDECODABLE) from None
 
 
-def _lines(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Splits at LF. Binary values can contain CR, so that ends lines only if the first `CHUNK_BYTES` have no LF."""
-    start = bytearray()
-    for chunk in chunks:
-        start += chunk
-        if b"\n" in chunk or len(start) >= CHUNK_BYTES:
-            break
-    first = bytes(start)
-    chunks = chain([first], chunks)
-    if _has_cr_line_ends(first[:CHUNK_BYTES]):
-        for line in _split(chunks, b"\r"):
-            yield from line.removeprefix(b"\n").split(b"\n")
-    else:
-        yield from _split(chunks, b"\n")
-
-
-def _has_cr_line_ends(start: bytes) -> bool:
-    if b"\n" in start or b"\r" not in start:
-        return False
-    return _content(start).startswith(b"#") or b"\r" in without_quoted(start)
-
-
-def _split(chunks: Iterable[bytes], end: bytes) -> Iterator[bytes]:
+def _lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Splits at LF. A CR ends no line, because values can contain it."""
     pending = bytearray()
     for chunk in chunks:
-        *ended, rest = chunk.split(end)
+        *ended, rest = chunk.split(b"\n")
         if ended:
             ended[0] = b"".join((pending, ended[0]))
             pending.clear()

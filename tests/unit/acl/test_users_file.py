@@ -9,12 +9,13 @@ import pytest
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.acl.user import default_user
 from respkv.acl.users import Users, UsersError
+from respkv.config.textfile import to_utf8
 
 TEXT = "user alice on >secret ~café:* +@read -@dangerous\nuser bob off nopass &news:* +get\n"
 
 
 def read(data: bytes) -> list[bytes]:
-    return Users.from_text(data, "file", default_user()).lines()
+    return Users.from_text(to_utf8(data), "file", default_user()).lines()
 
 
 @pytest.mark.parametrize(

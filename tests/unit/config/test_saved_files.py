@@ -45,7 +45,7 @@ def test_obsolete_and_undocumented_directives_have_no_effect(tmp_path: Path) -> 
             (line, "no-break space")
             for line in ("maxmemory\u00a0100mb", "timeout 5\u00a0", "save 60\u00a01", "\u00a0# a")
         ),
-        (b"maxmemory\xa0100mb", "no-break space"),
+        (b"maxmemory\xa0100mb", "not UTF-8"),
         ("\ufefftimeout 5", "byte-order mark"),  # two files were concatenated
         ("appendonly \u200byes", "zero width space"),
         *(
