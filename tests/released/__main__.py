@@ -41,7 +41,7 @@ SMALL = {"SEGMENT_BYTES": "64kb", "JOURNAL_SEGMENT_BYTES": "256kb"}
 
 STORE = """
 import json, sys
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 
 with Bitcask(sys.argv[1], segment_bytes=4096) as store:
     for i in range(300):

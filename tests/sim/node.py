@@ -28,7 +28,7 @@ from respkv.peers.service import TICK_S
 from respkv.raft.journal import Journal
 from respkv.reply import RespError
 from respkv.server.server import Server
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.errors import Damaged, Failed
 from respkv.system.clock import Clock
 from tests.sim.checks.excuses import Cause

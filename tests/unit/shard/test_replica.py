@@ -27,8 +27,9 @@ from respkv.raft.messages import (
 )
 from respkv.shard.replica.errors import StartError
 from respkv.shard.replica.replica import Replica
-from respkv.storage import Bitcask, Damaged, NewerFormat
 from respkv.storage.batch import Columns
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.errors import Damaged, NewerFormat
 from respkv.storage.record import encode_puts
 from tests.support.fault_disk import FaultDisk
 from tests.support.lone_replica import THREE, lone_replica, small_config
@@ -71,7 +72,7 @@ def _journal(config: Config, entries: list[tuple[int, int]], base: int = 1) -> N
 
 def _data(config: Config, applied: int, term: int) -> None:
     with Bitcask(config.dir / "shard-0", buckets=SLOTS, bucket_of=slot_of) as cask:
-        cask.append_puts(applied, term, 1, [], [], [], b"")
+        cask.append(applied, term, 1, Columns([], [], [], b""))
 
 
 def test_a_journal_that_lost_applied_entries_resumes_at_the_applied_index(
