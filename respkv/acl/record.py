@@ -1,10 +1,9 @@
 """The lines of the *user record*, in which the cluster replicates all users.
 
-The record is an ACL file, with one exception. An earlier version of respkv (commit `bf34db6`) rejects a record with
-database rules (`db=`), but ignores rules about unknown commands. The permissions of a user with database rules are
-therefore encoded as a rule about an unknown command, `+permissions:<hex>`. To that version the user has no permissions.
+The record is an ACL file. Releases up to 0.9.0 stored the permissions of a user with database rules (`db=`) as
+`+permissions:<hex>`, which `decoded` expands.
 
-Releases up to 0.9.0 stored rules that do not read back. `repaired` corrects them:
+They also stored rules that do not read back. `repaired` corrects them:
 
 | what was stored                                   | repair                                    |
 | ------------------------------------------------- | ----------------------------------------- |
@@ -34,10 +33,7 @@ _AS_DESCRIBED: Final = re.compile(rb"user \S* o(?:n|ff) (?:[^(\s]\S* )*?(?:&\* |
 
 
 def record_line(user: User) -> bytes:
-    permissions = user.describe_permissions()
-    if any(selector.databases is not None for selector in user.selectors):
-        permissions = b"+permissions:" + permissions.hex().encode()
-    return b"user %b %b %b" % (user.name, user.describe_credentials(), permissions)
+    return b"user %b %b" % (user.name, user.describe())
 
 
 def decoded(content: bytes) -> bytes:

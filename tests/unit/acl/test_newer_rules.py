@@ -72,14 +72,14 @@ def test_an_invalid_database_rule_is_refused(rule: str) -> None:
         described(rule)
 
 
-def test_the_record_encodes_permissions_with_database_rules_as_one_unknown_command() -> None:
-    text = b"user a on >pw ~a(* &x +@all -del (db=2 ~* +get)\nuser b on ~* +get\n"
+def test_the_record_has_database_rules_as_text_and_reads_the_encoding_of_0_9_0() -> None:
+    text = b"user a on >pw ~a(* &x +@all -del (db=2 ~* +get)\n"
     users = Users.from_text(text, "users.acl", default_user())
-    record = users.to_record()
-    assert Users.from_record(record, default_user()).lines() == users.lines()
-    undecoded = Users.from_text(record, "users", default_user(), lenient=True)
-    assert undecoded[b"a"].describe_permissions() == b"resetchannels -@all"
-    assert record.splitlines()[1:] == users.lines()[1:]
+    assert users.to_record().splitlines() == users.lines()
+    user = users[b"a"]
+    encoded = b"user a %b +permissions:%b\n" % (user.describe_credentials(), user.describe_permissions().hex().encode())
+    for record in (users.to_record(), encoded):
+        assert Users.from_record(record, default_user()).lines() == users.lines()
 
 
 def test_comment_lines_are_ignored() -> None:
