@@ -131,7 +131,7 @@ def parse_options(text: str) -> dict[str, str]:
     for option in filter(None, map(str.strip, text.split(","))):
         found = re.fullmatch(r"([a-z][a-z0-9-]*) +(.+)", option)
         if found is None:
-            raise ValueError(f'an option is a name and a value, such as "intake no"; not "{option}"')
+            raise ValueError(f'an option is a name and a value, such as "huge-pages no"; not "{option}"')
         options[found[1].upper().replace("-", "_")] = found[2]
     if fixed := options.keys() & {"APPENDFSYNC", "CLUSTER_SHARDS", "CLUSTER_REPLICAS", "DIR", "PORT"}:
         raise ValueError(f"the benchmark sets {min(fixed).lower().replace('_', '-')} itself; leave this option out")

@@ -284,7 +284,7 @@ def compare_commands(
     against
         Folder with another version of respkv, to be measured side by side.
     against_options
-        Options for the other version, separated by commas: "intake no,huge-pages no".
+        Options for the other version, separated by commas: "engine rocksdb,huge-pages no".
     redis
         Whether to measure redis-server too.
     rounds

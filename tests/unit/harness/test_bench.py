@@ -58,11 +58,11 @@ def test_invalid_commands_and_pipeline_depths_are_rejected(commands: str, pipeli
 
 
 def test_options_for_the_other_version_become_environment_variables() -> None:
-    assert parse_options("intake no, huge-pages no") == {"INTAKE": "no", "HUGE_PAGES": "no"}
+    assert parse_options("engine rocksdb, huge-pages no") == {"ENGINE": "rocksdb", "HUGE_PAGES": "no"}
     assert parse_options("") == {}
 
 
-@pytest.mark.parametrize(("text", "message"), [("intake=no", "a name and a value"), ("appendfsync no", "itself")])
+@pytest.mark.parametrize(("text", "message"), [("huge-pages=no", "a name and a value"), ("appendfsync no", "itself")])
 def test_invalid_options_for_the_other_version_are_rejected(text: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         parse_options(text)
