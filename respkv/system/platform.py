@@ -2,9 +2,6 @@
 
 Other modules use portable POSIX calls only. A fallback keeps results correct and writes durable; it may lose an
 optimization or a statistic. Each docstring states its fallback.
-
-Use only system calls of systemd's `@system-service` set. Under the units of earlier releases, which an upgrade keeps,
-any other call kills the process.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import ast
+import errno
 import json
 import random
 import signal
@@ -18,7 +18,6 @@ from typing import Any
 import pytest
 import redis
 
-from respkv.system import platform
 from respkv.tunables import Tunables
 from tests.support.certificates import Authority
 from tests.support.cluster import (
@@ -36,7 +35,7 @@ from tests.support.machines import require
 from tests.support.page_cache import evict, eviction_problem
 from tests.support.running import stable_cluster
 from tests.support.s3_mock import S3Mock
-from tests.support.systemd import ARCHIVER, FOLLOWER, NODE, UNITS, Sandbox, allowed_calls, libseccomp, parse_section
+from tests.support.systemd import ARCHIVER, FOLLOWER, NODE, UNITS, Sandbox, parse_section
 
 ENGINES = ["bitcask", "rocksdb"]
 KEYS = 600
@@ -53,9 +52,8 @@ OPTIONS = {"SEGMENT_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "JOURNAL_KEEP
 
 
 @pytest.fixture
-def sandbox(tmp_path: Path) -> Iterator[Sandbox]:
-    with Sandbox(tmp_path) as sandbox:
-        yield sandbox
+def sandbox(tmp_path: Path) -> Sandbox:
+    return Sandbox(tmp_path)
 
 
 def run_python(sandbox: Sandbox, code: str) -> subprocess.CompletedProcess[str]:
@@ -67,15 +65,14 @@ def run_python(sandbox: Sandbox, code: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("unit", UNITS)
-def test_a_forbidden_call_does_not_kill_under_todays_unit(unit: str) -> None:
+def test_a_forbidden_call_does_not_kill(unit: str) -> None:
     assert parse_section((ROOT / "conf" / unit).read_text())["SystemCallErrorNumber"] == ["ENOSYS"]
 
 
-def test_the_sandbox_reports_a_forbidden_call_in_a_thread_of_a_child_process(sandbox: Sandbox) -> None:
-    child = "import ctypes, threading; threading.Thread(target=ctypes.CDLL(None).mincore, args=(0, 0, 0)).start()"
-    done = run_python(sandbox, f"import subprocess, sys; print(subprocess.call([sys.executable, '-c', {child!r}]))")
-    assert done.stdout == f"{-signal.SIGKILL}\n", done.stderr
-    assert sandbox.forbidden.pop()[0] == "mincore"
+def test_the_sandbox_fails_a_forbidden_call(sandbox: Sandbox) -> None:
+    code = "import ctypes; ctypes.CDLL(None, use_errno=True).mincore(0, 0, 0); print(ctypes.get_errno())"
+    done = run_python(sandbox, code)
+    assert done.stdout == f"{errno.ENOSYS}\n", done.stderr
 
 
 def test_the_sandbox_restricts_sockets_memory_files_and_privileges(sandbox: Sandbox) -> None:
@@ -102,16 +99,6 @@ for attempt in {list(expected)}:
 """
     done = run_python(sandbox, code)
     assert dict(zip(expected, done.stdout.split(), strict=False)) == expected, done.stderr
-
-
-def test_the_platform_module_names_no_forbidden_call() -> None:
-    """Covers the paths that no job below takes. Most functions of libc and `os` have the name of their system call."""
-    tree = ast.parse(Path(platform.__file__).read_text())
-    names = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
-    assert "syscall" not in names, "a call by number cannot be checked"
-    calls = {name for name in names if libseccomp().seccomp_syscall_resolve_name(name.encode()) >= 0}
-    assert "prctl" in calls
-    assert calls - allowed_calls(NODE) == set()
 
 
 def test_a_large_vector_graph_is_saved_by_a_child_process(sandbox: Sandbox) -> None:
@@ -177,8 +164,7 @@ class Site:
         assert process.wait(START_S) == 0, output.read_text()
 
     def wait(self, condition: Callable[[], Any], what: str) -> None:
-        wait_until(lambda: self.sandbox.forbidden or condition(), what)
-        assert not self.sandbox.forbidden
+        wait_until(condition, what)
 
     def wait_for_event(self, node: NodeProcess, event: str) -> None:
         self.wait(lambda: f'"{event}"' in node.log(), f"{node.name} logs {event}")

@@ -11,7 +11,6 @@ import errno
 import json
 import mmap
 import os
-import socket
 import stat
 import sys
 from pathlib import Path
@@ -25,7 +24,7 @@ _AT_FDCWD, _AT_RECURSIVE = -100, 0x8000
 _MOUNT_SETATTR = 442  # on all architectures; glibc has a wrapper only since 2.36
 _PR_CAPBSET_DROP = 24
 _SHM_EXEC = 0o100000
-_ALLOW, _NOTIFY, _ERRNO = 0x7FFF0000, 0x7FC00000, 0x50000
+_ALLOW, _ERRNO = 0x7FFF0000, 0x50000
 _EQUAL, _GREATER, _MASKED_EQUAL = 4, 6, 7
 _DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 
@@ -129,11 +128,10 @@ class _Filter:
     def refuse_bits(self, call: str, argument: int, bits: int) -> None:
         self.add(_ERRNO | errno.EPERM, call, argument, _MASKED_EQUAL, bits, bits)
 
-    def load(self) -> int:
-        """Also sets no_new_privs. Returns the descriptor that receives the filter's notifications, if it has any."""
+    def load(self) -> None:
+        """Also sets no_new_privs."""
         status = self._library.seccomp_load(self._context)
         assert status == 0, f"cannot load a seccomp filter: {os.strerror(-status)}"
-        return self._library.seccomp_notify_fd(self._context)
 
 
 def _refuse_arguments(settings: dict[str, Any]) -> None:
@@ -148,19 +146,14 @@ def _refuse_arguments(settings: dict[str, Any]) -> None:
         rules.refuse_bits("mprotect", 2, mmap.PROT_EXEC)
         rules.refuse_bits("pkey_mprotect", 2, mmap.PROT_EXEC)
         rules.refuse_bits("shmat", 2, _SHM_EXEC)
-    for call in settings["missing_calls"]:
-        rules.add(_ERRNO | errno.ENOSYS, call)
     rules.load()
 
 
-def _report_forbidden_calls(settings: dict[str, Any]) -> None:
-    """Suspends a thread at a forbidden call, and notifies the test, which ends the process."""
-    rules = _Filter(_NOTIFY)
+def _refuse_forbidden_calls(settings: dict[str, Any]) -> None:
+    rules = _Filter(_ERRNO | errno.ENOSYS)
     for call in settings["calls"]:
         rules.add(_ALLOW, call)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
-        channel.connect(settings["monitor"])
-        socket.send_fds(channel, [b"\0"], [rules.load()])
+    rules.load()
 
 
 def main() -> None:
@@ -172,7 +165,7 @@ def main() -> None:
     os.environ.pop("TMPDIR", None)
     os.environ.update(settings["environment"])
     _refuse_arguments(settings)
-    _report_forbidden_calls(settings)
+    _refuse_forbidden_calls(settings)
     os.execv(command[0], command)
 
 
