@@ -113,6 +113,6 @@ class ChangeClient:
             raise ClientError(f"{self.address} sent an unexpected reply: {error}", "ERR") from None
         except ClientError as error:
             if KnownError.of(error) in (KnownError.UNKNOWN_SUBCOMMAND, KnownError.CLUSTER_DISABLED):
-                text = f"{self.address} cannot change its membership: it is an older release of respkv, or not respkv"
+                text = f"{self.address} cannot change its membership: it is not a respkv node"
                 raise ClientError(text, error.code) from None
             raise

@@ -12,7 +12,7 @@ from cyclopts import App, Parameter
 from respkv import suggestions
 from respkv.cli.connection import DEFAULT_URL, LIST_HELP, NO_TLS, TlsFlags, Url
 from respkv.cli.credentials import AUTH_VARIABLE
-from respkv.cli.output import print_error, refuse, resolve_path_argument
+from respkv.cli.output import refuse, resolve_path_argument
 
 RUN = """Backs up a cluster continuously, until SIGTERM or Ctrl-C.
 
@@ -234,8 +234,7 @@ def restore(
         if url is not None:
             suggestions.use_server(url, asdict(tls))
         command = suggestions.suggest("import", Path(destination))
-        print_error(f"DEST is a file, not the archive of a continuous backup; load an RDB file with {command}")
-        return 2 if (to is None) == (url is None) else 1  # the exit statuses of 0.6.0
+        return refuse(f"DEST is a file, not the archive of a continuous backup; load an RDB file with {command}")
     if (to is None) == (url is None):
         return refuse("give either --to FILE or --url URL")
     if keep_existing and replace:

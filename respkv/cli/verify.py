@@ -32,7 +32,7 @@ def run(url: str, *, as_json: bool) -> int:
         shards = _compare(address)
     except ClientError as error:
         is_unknown = KnownError.of(error) in (KnownError.UNKNOWN_SUBCOMMAND, KnownError.CLUSTER_DISABLED)
-        text = f"{address} cannot compare replicas: it is an older release of respkv, or not respkv"
+        text = f"{address} cannot compare replicas: it is not a respkv node"
         print_error(text if is_unknown else with_login_hint(str(error)))
         return 1
     if as_json:

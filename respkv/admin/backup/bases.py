@@ -155,7 +155,7 @@ class _Upload:
     def _verify_stored(self, position: LogPosition) -> bool:
         """Returns False if neither the node nor this machine can verify the snapshot."""
         shard, checksums = self._snapshot.shard, self._snapshot.verify_on_node()
-        if checksums is None:  # as on a node of an earlier release
+        if checksums is None:  # the user may not send BACKUP VERIFY
             try:
                 verify_stream(self._snapshot.files, map(self._read_back, self.sizes), position)
             except (EngineUnavailable, OSError) as error:  # an unverified base copy is better than none

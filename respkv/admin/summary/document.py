@@ -1,6 +1,6 @@
 """The structs that `respkv status --json` prints, whose fields are a stable interface (docs/reference/status.md).
 
-A field is None if no node reports it: releases without `INFO membership` describe only their own replicas.
+A field is None if no node reports it.
 """
 
 from __future__ import annotations

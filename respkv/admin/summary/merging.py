@@ -29,7 +29,6 @@ from respkv.admin.summary.document import (
     ShardSummary,
     Summary,
 )
-from respkv.cluster.map import FIRST_VERSION
 from respkv.control.status import ChangeStatus, ClusterStatus, ShardStatus
 from respkv.printable import printable
 
@@ -126,10 +125,8 @@ def _backup(nodes: Sequence[NodeStatus]) -> BackupSummary | None:
 
 def _cluster(nodes: Sequence[NodeStatus], newest: ClusterStatus | None) -> ClusterSummary | None:
     id_ = next((node.info["cluster_id"] for node in nodes if "cluster_id" in node.info), None)
-    if id_ is None:
+    if id_ is None or newest is None:
         return None
-    if newest is None:
-        return ClusterSummary(id=id_, history_id=None, version=FIRST_VERSION, upgrade_due=False, revision=0, removed=())
     return ClusterSummary(
         id=id_,
         history_id=newest.history_id or None,

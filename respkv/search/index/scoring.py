@@ -41,7 +41,7 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, gc=False):
         hits: for each query term that counts, its name in the statistics, its weight and its frequency. They are
             in the order of their distinct names, and no weight or frequency is 0, so equal evidence has one form.
         factor: the number in the SCORE_FIELD, divided by the scorer's norm and distance penalty. For DISMAX it is the
-            whole score. Nodes of cluster version 3 neither send nor read it.
+            whole score.
     """
 
     length: float = 0.0

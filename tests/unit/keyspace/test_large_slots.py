@@ -59,8 +59,8 @@ def test_a_listing_can_be_suspended_within_a_slot(shard: OneShard, monkeypatch: 
         shard.db.delete(KEYS[0])
         shard.db.set_string(KEYS[1], b"overwritten")
         shard.db.set_string(b"{site}:new", b"v")
-        cursor, found = shard.db.keys.scan(0, 10, may_split=lambda: False)
-    assert (cursor, sorted(found)) == (SLOT + 1, sorted([*KEYS[1:], b"{site}:new"]))
+        cursor, found = shard.db.keys.scan(0, 2 * len(KEYS))
+    assert (cursor, sorted(found)) == (0, sorted([*KEYS[1:], b"{site}:new"]))
     assert len(checks) >= 3
 
 
@@ -102,12 +102,6 @@ def test_a_scan_advances_when_many_keys_have_the_same_rank(shard: OneShard, monk
     calls = scan_all(shard, 10)
     assert sorted(key for keys in calls for key in keys) == sorted(KEYS)
     assert len(list(filter(None, calls))) == 2
-
-
-def test_a_cursor_inside_a_slot_stays_valid_when_slots_may_not_be_split_any_more(shard: OneShard) -> None:
-    cursor, first = shard.db.keys.scan(0, 10)
-    cursor, rest = shard.db.keys.scan(cursor, 10, may_split=lambda: False)
-    assert (cursor, sorted(first + rest)) == (SLOT + 1, sorted(KEYS))
 
 
 @pytest.mark.slow

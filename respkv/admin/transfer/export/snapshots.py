@@ -111,7 +111,7 @@ class RemoteSnapshot:
             reads = [("BACKUP", "READ", number, offset) for offset in offsets[start : start + _PIPELINED_CHUNKS]]
             part = b"".join(self.node.checked(reads))
             busy_s = time.monotonic() - began_at
-            if len(part) != min(len(reads) * _CHUNK_BYTES, size - offsets[start]):  # an older node does not check
+            if len(part) != min(len(reads) * _CHUNK_BYTES, size - offsets[start]):
                 raise ClientError(f"the file {name} of shard {self.shard} is truncated on its leader", "TRYAGAIN")
             yield part
             time.sleep(busy_s)  # leave the node idle at least half of the time
@@ -122,16 +122,16 @@ class RemoteSnapshot:
             self.node.call("BACKUP", "READ", "0", str(self.files[0][1]))
 
     def describe(self) -> SnapshotInfo | None:
-        """Returns the snapshot's metadata, or None if the node's release or the user's ACL rules withhold it."""
+        """Returns the snapshot's metadata, or None if the user's ACL rules withhold it."""
         try:
             return msgspec.msgpack.decode(self.node.call("BACKUP", "INFO"), type=SnapshotInfo)
         except ClientError as error:
-            if not error.code:
+            if error.code != "NOPERM":
                 raise
             return None
 
     def verify_on_node(self) -> list[int] | None:
-        """Lets the node verify the snapshot, and returns the CRC-32 of each file, or None if the node cannot do that.
+        """Lets the node verify the snapshot, and returns the CRC-32 of each file, or None if the user may not ask.
 
         A node that finds corruption begins its repair, and its error reply is raised.
         """
@@ -140,7 +140,7 @@ class RemoteSnapshot:
             try:
                 checksums: list[int] | None = self.node.call("BACKUP", "VERIFY")
             except ClientError as error:
-                if error.code in ("ERR", "NOPERM"):
+                if error.code == "NOPERM":
                     return None
                 raise
             if checksums is not None:
@@ -152,7 +152,7 @@ class RemoteSnapshot:
         remedy = "if that lasts, see `respkv status`"
         with suppress(ClientError):
             if self.verify_on_node() is None:
-                remedy = "run `respkv verify`, and if that lasts, upgrade or replace the shard's leader"
+                remedy = "run `respkv verify`, and if that lasts, replace the shard's leader"
         return ClientError(f"shard {self.shard} has corrupt data ({corruption}); {remedy}", "TRYAGAIN")
 
 

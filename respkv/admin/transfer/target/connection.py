@@ -265,8 +265,7 @@ class Target(Generic[T]):
     def has_transactions(self) -> bool:
         """Whether this user may run transactions on any keys. Call it only after `flush`.
 
-        False on the Redis Cluster port, and if the cluster has several shards and still uses version 1 of the peer
-        protocol, which has no cross-shard transactions.
+        False on the Redis Cluster port.
         """
         if self._has_transactions is None:
             with _as_target_error():

@@ -62,6 +62,5 @@ def test_a_database_is_scanned_even_if_info_omits_it() -> None:
 
 
 def test_an_import_skips_an_index_only_if_respkv_cannot_have_it() -> None:
-    problems = errors.oom(), errors.needs_documents(is_new=False), errors.needs_version(4, "GEO")
-    assert not any(is_skippable(ReplyError(each.text)) for each in problems)
+    assert not is_skippable(ReplyError(errors.oom().text))
     assert is_skippable(ReplyError(errors.unsupported_command(b"FT.SYNUPDATE").text))
