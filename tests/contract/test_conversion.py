@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from respkv.storage import Bitcask
 from respkv.storage.batch import Batch
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.conversion import convert, open_snapshot
 from respkv.storage.delta import flagged
 from respkv.storage.engine import Engine

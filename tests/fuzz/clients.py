@@ -26,7 +26,7 @@ from respkv.resp.strict import StrictParser
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.machine import Machine
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from tests.fuzz import extremes
 from tests.fuzz.source import cut, mutate, some_bytes
 from tests.support.packed import FORMS, payload

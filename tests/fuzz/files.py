@@ -19,8 +19,11 @@ from respkv.raft import journal_reader
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.segment import FRAME, HEAD_BYTES, MAGIC, Head, JournalCorrupt, list_segments
-from respkv.storage import Bitcask, Damaged, check, columns, record
+from respkv.storage import columns, record
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.check import check
 from respkv.storage.bitcask.frame import FileHead, find_headers, frames
+from respkv.storage.errors import Damaged
 from tests.fuzz.source import mutate, some_bytes
 
 SEGMENT_BYTES = 2048

@@ -56,10 +56,11 @@ from respkv.shard.protocol.runs import LargePut, Ops, Puts, encode_runs
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, exec_args
 from respkv.shard.replica.replica import Replica
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
-from respkv.storage.record import CLEAR_RECORD, encode_puts
 from respkv.storage.record import encode as encode_record
+from respkv.storage.record import encode_puts
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.fuzz.source import any_value, cut, mutate, mutate_value, some_bytes
+from tests.support.casks import CLEAR_RECORD
 from tests.support.clock import ManualTime, stopped_clock
 from tests.support.fault_disk import FaultDisk
 from tests.support.lone_replica import lone_replica, small_config

@@ -19,7 +19,8 @@ from respkv.admin.overview import NodeStatus
 from respkv.cli import main, status
 from respkv.config import load, options
 from respkv.raft.journal import Journal
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.record import Columns
 from tests.support import fake_node
 from tests.support.cluster import free_ports, wait_until
 
@@ -536,7 +537,7 @@ def test_check_detects_a_missing_journal_and_a_missing_or_stale_shard(
     journal.logs[0].trim(6)
     journal.close()
     with Bitcask(tmp_path / "shard-0") as cask:
-        cask.append_puts(6, 1, 1, [], [], [], b"")
+        cask.append(6, 1, 1, Columns([], [], [], b""))
     assert main(["check", str(tmp_path)]) == 0
     shutil.rmtree(tmp_path / "shard-0")
     assert main(["check", str(tmp_path)]) == 1

@@ -17,12 +17,14 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from respkv.storage import Batch, Bitcask, Record, check, encode_puts
 from respkv.storage import delta as delta_format
-from respkv.storage.batch import Patch
+from respkv.storage.batch import Batch, Patch
 from respkv.storage.bitcask import chain
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.check import check
 from respkv.storage.cache import MEDIUM_BYTES_MAX
 from respkv.storage.columns import SIZE_MASK
+from respkv.storage.record import Columns, Record, encode_puts
 from tests.support.casks import abandon, is_abandoned_maintenance
 from tests.support.fault_disk import PowerLossDisk, ProcessDied
 from tests.support.write_scenario import LARGE_BYTES, LAYOUT, State, WriteScenario, contents, open_cask
@@ -240,7 +242,7 @@ class BitcaskMachine(RuleBasedStateMachine):
         sizes, records = encode_puts(keys, values)
         index = self.cask.applied + 1
         slots = [self.cask.bucket_of(key) for key in keys]
-        self.cask.append_puts(index, index // 10, index * 7, slots, keys, sizes, records)
+        self.cask.append(index, index // 10, index * 7, Columns(slots, keys, sizes, records))
         self.model |= {key: Record(1, 0, value) for key, value in pairs}
         self._committed()
 

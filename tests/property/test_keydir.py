@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from respkv.storage import Bitcask, check
 from respkv.storage.bitcask import loading
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.chain import extended
+from respkv.storage.bitcask.check import check
 from respkv.storage.bitcask.hint import Hint
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, locate
 from respkv.storage.bitcask.loading import KeydirLoader
@@ -22,7 +23,7 @@ from respkv.storage.delta import expiry_of, flagged
 from respkv.storage.engine import hash_of
 from respkv.storage.record import CLEAR_FIELD, DELETING_TYPES, TOMBSTONE_FIELD, Record
 from respkv.tunables import Tunables
-from tests.support.casks import is_abandoned_maintenance
+from tests.support.casks import is_abandoned_maintenance, packed_count
 from tests.support.engine_data import entry, frozen_contents, run
 from tests.support.seeds import seeds
 
@@ -173,7 +174,7 @@ class Store:
             assert (cask.get(key), cask.stored_expiry(key)) == (model.get(key), model[key][1] if key in model else None)
         assert cask.expires == {key: record.expire_ms for key, record in model.items() if record.expire_ms}
         assert cask.expiring_count_in(GROUPS[1]) == sum(bucket_of(key) in GROUPS[1] for key in cask.expires)
-        assert cask.packed_count == sum(len(table) for table in cask.buckets if isinstance(table, PackedTable))
+        assert packed_count(cask) == sum(len(table) for table in cask.buckets if isinstance(table, PackedTable))
         assert cask.measure_data() == sum(map(cask.stored_bytes, model))
 
 
@@ -256,17 +257,17 @@ def test_a_clear_removes_the_earlier_chunks_without_numpy(cleared: bytes, monkey
 @pytest.mark.parametrize("is_loaded", [False, True], ids=["maintenance", "start"])
 def test_only_a_keydir_with_many_keys_is_packed(tmp_path: Path, is_loaded: bool) -> None:
     options = {"buckets": 4, "tunables": Tunables(keydir_unpacked_keys_max=200, keydir_chunk_records=50)}
-    for count, packed_count in ((200, 0), (200, 0), (201, 201)):
+    for count, expected in ((200, 0), (200, 0), (201, 201)):
         with Bitcask(tmp_path, **options) as cask:
             with entry(cask) as batch:
                 for number in range(count):
                     batch.put(b"%d" % number, b"v")
-            assert not cask.packed_count
+            assert not packed_count(cask)
             if not is_loaded:
                 run(cask.maintain())
-                assert cask.packed_count == packed_count
+                assert packed_count(cask) == expected
         with Bitcask(tmp_path, **options) as cask:
-            assert cask.packed_count == packed_count
+            assert packed_count(cask) == expected
 
 
 def test_tables_that_are_cleared_during_the_packing_are_not_packed() -> None:

@@ -7,9 +7,12 @@ import os
 import pytest
 
 from respkv.fileio.finding import Finding
-from respkv.storage import Bitcask, Record
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.frame import SEAL_MAGIC
+from respkv.storage.record import CLEAR, Record, encode
 from respkv.tunables import Tunables
+
+CLEAR_RECORD = encode(CLEAR, 0, b"", b"")
 
 each_merge_strategy = pytest.mark.parametrize(
     "tunables",
@@ -21,6 +24,12 @@ each_merge_strategy = pytest.mark.parametrize(
 
 def contents(cask: Bitcask) -> dict[bytes, Record | None]:
     return {key: cask.get(key) for key in cask}
+
+
+def packed_count(cask: Bitcask) -> int:
+    """The number of keys in packed tables, without the hidden ones."""
+    hidden = cask.buckets[cask.hidden.start : cask.hidden.stop]
+    return cask._keydir.packing.size - sum(len(table) for table in hidden if not isinstance(table, dict))
 
 
 def keep_up(cask: Bitcask) -> None:

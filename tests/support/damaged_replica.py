@@ -12,7 +12,8 @@ from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.shard.replica.journal_opening import open_journal
 from respkv.shard.replica.replica import Replica
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.record import Columns
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.support.lone_replica import THREE, lone_replica, small_config
@@ -42,7 +43,7 @@ def lay_out(root: Path, corruption: str) -> None:
     Identity(root / "journal")
     with Bitcask(root / "shard-0", buckets=SLOTS, bucket_of=slot_of, segment_bytes=1 << 16) as cask:
         for index in range(2, 40):
-            cask.append_puts(index, 1, 1, [], [], [], b"")
+            cask.append(index, 1, 1, Columns([], [], [], b""))
     if corruption == "data":
         file = next((root / "shard-0").glob("*.data"))
         content = bytearray(file.read_bytes())

@@ -19,7 +19,7 @@ from respkv.shard.protocol.transaction import WATCH_OP, Watched, exec_args
 from respkv.shard.state import legacy
 from respkv.shard.state.executor import Result
 from respkv.shard.state.machine import Machine
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.record import encode_puts
 from respkv.system.clock import Clock
 from respkv.tunables import DEFAULT_TUNABLES, Tunables

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from respkv.fileio.disk import Disk
-from respkv.storage import Bitcask, Record
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.record import Record
 from respkv.tunables import Tunables
 
 State = dict[bytes, Record]

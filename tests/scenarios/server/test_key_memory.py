@@ -7,6 +7,7 @@ import pytest
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.storage import SMALL_FILES, trim_logs
+from tests.support import casks
 
 SCALED = Tunables(keydir_unpacked_keys_max=100, keydir_small_table_keys=0)
 KEYS = [b"key:%03d" % number for number in range(150)]
@@ -22,7 +23,7 @@ def counted_bytes(sim: Sim, name: str = "a") -> int:
 
 
 def packed_count(sim: Sim, shards: int = 1) -> int:
-    return sum(sim.replica("a", shard).engine.packed_count for shard in range(shards))
+    return sum(casks.packed_count(sim.replica("a", shard).engine) for shard in range(shards))
 
 
 def restart(sim: Sim) -> None:
@@ -71,7 +72,7 @@ def test_keys_from_a_snapshot_count_as_on_the_leader() -> None:
         trim_logs(sim, force=True)
         sim.start("c")
         sim.wait_caught_up()
-        assert sim.replica("c").engine.packed_count < packed_count(sim)
+        assert casks.packed_count(sim.replica("c").engine) < packed_count(sim)
         assert counted_bytes(sim, "c") == counted_bytes(sim)
 
 

@@ -17,7 +17,8 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT, PAGES_BUCKET, client_key
 from respkv.keyspace.usage import GENERATION_MAX, LFU_INIT, LFU_MAX, NEVER, Frequency, Recency
 from respkv.keyspace.victims import EXPIRY_BYTES, KEY_BYTES, PAGE_BYTES, enough, keys_bytes, random_keys, victims
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
+from tests.support.casks import packed_count
 from tests.support.engine_data import entry
 from tests.support.one_shard import OneShard, writing
 
@@ -212,7 +213,7 @@ def test_the_estimate_for_packed_keys_is_close_to_their_memory(tmp_path: Path, i
         size_bytes = tracemalloc.get_traced_memory()[0] - before
     finally:
         tracemalloc.stop()
-    assert engine.packed_count == count
+    assert packed_count(engine) == count
     assert size_bytes <= keys_bytes(shard.db, RNG) <= min(1.6 * size_bytes, 110 * count)
     assert len(enough(shard.db, list(engine), keys_bytes(shard.db, RNG) // 10)) == count // 10
     engine.close()

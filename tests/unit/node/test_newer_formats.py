@@ -14,7 +14,8 @@ from respkv.fileio.disk import Disk
 from respkv.node import node
 from respkv.node.identity import manifest
 from respkv.raft.journal import Journal
-from respkv.storage import Bitcask, Damaged, NewerFormat
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.errors import Damaged, NewerFormat
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.unit.node.support import files, set_version

@@ -33,7 +33,7 @@ from respkv.raft.snapshot import (
     remove_leftovers,
 )
 from respkv.shard.replica.snapshots import RETRY_MAX_S, RETRY_S, Snapshots, chunk_reader
-from respkv.storage import SnapshotFile
+from respkv.storage.engine import SnapshotFile
 from respkv.system import platform
 from respkv.system.clock import Clock
 from respkv.tunables import DEFAULT_TUNABLES

@@ -26,8 +26,9 @@ from respkv.shard.protocol.entry import (
 )
 from respkv.shard.protocol.runs import Ops, Puts, count_ops, decode_runs, encode_runs
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
-from respkv.storage.record import CLEAR_RECORD, encode, encode_puts
+from respkv.storage.record import encode, encode_puts
 from respkv.tunables import DEFAULT_TUNABLES
+from tests.support.casks import CLEAR_RECORD
 from tests.support.clock import stopped_clock
 
 

@@ -16,7 +16,7 @@ from respkv.raft.journal import Journal
 from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.pending_read import LargeReads
 from respkv.shard.protocol import large_values
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 from respkv.tunables import Tunables
@@ -52,7 +52,7 @@ def begin_large(cask: Bitcask, key: bytes, value: bytes) -> Any:
     batch.put(b"short", b"1")
     view = memoryview(value)
     batch.put_long(cask.bucket_of(key), key, [view[n : n + 1000] for n in range(0, len(view), 1000)])
-    return cask.commit_in_slices(batch, cask.applied + 1, 1, 0)
+    return cask.append_in_slices(cask.applied + 1, 1, 0, *batch.in_parts())
 
 
 def test_a_value_written_in_slices_is_visible_once_complete_and_after_a_restart(tmp_path: Path) -> None:

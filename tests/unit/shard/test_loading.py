@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from respkv.shard.replica.loading import PACED_SHARE, SLICE_S, SWITCH_INTERVAL_S, EngineLoader
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.system.threads import SLICE_PAUSE_S
 from tests.support.clock import ManualTime, stopped_clock
 

@@ -14,8 +14,8 @@ from respkv.raft.journal import Journal
 from respkv.raft.log import ENTRY_OVERHEAD_BYTES
 from respkv.shard.replica import maintenance
 from respkv.shard.replica.replica import Replica
-from respkv.storage import Damaged
-from respkv.storage.record import encode_puts
+from respkv.storage.errors import Damaged
+from respkv.storage.record import Columns, encode_puts
 from respkv.tunables import Tunables
 from tests.support.clock import ManualTime
 from tests.support.fault_disk import FaultDisk
@@ -67,7 +67,7 @@ def write(replica: Replica, frames: int) -> None:
     for _ in range(frames):
         keys = [b"%d:%04d" % (n, replica.engine.applied) for n in range(FRAME_RECORDS)]
         sizes, records = encode_puts(keys, [bytes(100)] * FRAME_RECORDS)
-        replica.engine.append_puts(replica.engine.applied + 1, 1, 0, [0] * FRAME_RECORDS, keys, sizes, records)
+        replica.engine.append(replica.engine.applied + 1, 1, 0, Columns([0] * FRAME_RECORDS, keys, sizes, records))
 
 
 def run_round(replica: Replica) -> None:
@@ -109,7 +109,7 @@ def test_disk_usage_stays_bounded_when_the_same_keys_are_overwritten(replica: Re
     most = 0
     for _ in range(80):  # rounds
         for _ in range(4):
-            cask.append_puts(cask.applied + 1, 1, 0, [0] * FRAME_RECORDS, keys, sizes, records)
+            cask.append(cask.applied + 1, 1, 0, Columns([0] * FRAME_RECORDS, keys, sizes, records))
         run_round(replica)
         most = max(most, cask.file_bytes)
     assert cask.is_busy

@@ -24,7 +24,8 @@ from respkv.shard.protocol.runs import LargePut, Ops, Puts, encode_runs
 from respkv.shard.protocol.transaction import EXEC_OP, Watched, exec_args
 from respkv.shard.state.machine import Machine
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
-from respkv.storage.record import CLEAR_RECORD, encode_puts
+from respkv.storage.record import encode_puts
+from tests.support.casks import CLEAR_RECORD
 from tests.support.one_leader import old_entry
 
 ENTRIES = [(NO_OP, 1, 0), (bytes([PIECE]) + b"a", 2, 3), (b"\x01", 3, 3), (bytes([PIECE]) + b"b", 4, 3)]

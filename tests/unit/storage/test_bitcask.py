@@ -14,9 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from respkv.storage import Bitcask, Damaged, Failed, Locked, Record, check, encode_puts
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.check import check
 from respkv.storage.bitcask.frame import SEAL_MAGIC
 from respkv.storage.bitcask.keydir import locate, locate_all
+from respkv.storage.errors import Damaged, Failed, Locked
+from respkv.storage.record import Columns, Record, encode_puts
 from respkv.tunables import Tunables
 from tests.support.casks import contents, each_merge_strategy
 from tests.support.fault_disk import Call, FaultDisk
@@ -67,17 +70,17 @@ def test_get_plain_without_a_clock_returns_only_strings_of_up_to_64_kib_without_
 
 
 @pytest.mark.parametrize("value_bytes", [1, 4095 - 23, 4095 - 22, 4095 - 21, 4096, 100_000])
-def test_append_puts_is_a_commit_of_plain_puts(tmp_path: Path, value_bytes: int) -> None:
+def test_appending_encoded_puts_is_a_commit(tmp_path: Path, value_bytes: int) -> None:
     with Bitcask(tmp_path, buckets=8, bucket_of=lambda key: len(key) % 8, segment_bytes=32768) as cask:
         cask.put(b"bb", b"old", expire_ms=77)
         keys = [b"a", b"bb", b"ccc", b"a"]
         sizes, records = encode_puts(keys, [b"1", b"2" * value_bytes, b"3", b"4"])
-        cask.append_puts(5, 2, 3, [1, 2, 3, 1], keys, sizes, records)
+        cask.append(5, 2, 3, Columns([1, 2, 3, 1], keys, sizes, records))
         expected = {b"a": b"4", b"bb": b"2" * value_bytes, b"ccc": b"3"}
         assert contents(cask) == {key: Record(1, 0, value) for key, value in expected.items()}
         assert (cask.applied, cask.applied_term, cask.clock_ms, cask.expires) == (5, 2, 3, {})
         with pytest.raises(ValueError, match="inconsistent lengths"):
-            cask.append_puts(6, 2, 3, [1], keys, sizes, records)
+            cask.append(6, 2, 3, Columns([1], keys, sizes, records))
         before = contents(cask)
     with Bitcask(tmp_path) as cask:
         assert contents(cask) == before
@@ -504,7 +507,7 @@ def test_a_location_takes_32_bytes_of_memory(tmp_path: Path, pattern: bytes) -> 
         with Bitcask(tmp_path) as cask:
             cask.put(b"before", bytes(1 << 18))  # later offsets need both int digits
             sizes, records = encode_puts(keys, [b"v"] * count)
-            cask.append_puts(2, 1, 1, [cask.bucket_of(key) for key in keys], keys, sizes, records)
+            cask.append(2, 1, 1, Columns([cask.bucket_of(key) for key in keys], keys, sizes, records))
             written = _allocation_sizes("keydir.py")
         with Bitcask(tmp_path) as cask:
             assert cask.get(keys[-1]) is not None

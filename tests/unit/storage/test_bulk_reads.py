@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from respkv.fileio.reader import read_once
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bulk_reads import BULK_BYTES
 from respkv.system import platform
 from respkv.tunables import Tunables

@@ -5,8 +5,8 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from respkv.storage import Bitcask
-from respkv.storage.record import STRING, Record, encode_puts
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.record import STRING, Columns, Record, encode_puts
 from tests.support.fault_disk import FaultDisk
 
 KEYS = [b"a", b"b", b"c", b"d"]
@@ -15,7 +15,7 @@ KEYS = [b"a", b"b", b"c", b"d"]
 def _puts(cask: Bitcask, pairs: list[tuple[bytes, bytes]]) -> None:
     keys, values = [key for key, _ in pairs], [value for _, value in pairs]
     sizes, records = encode_puts(keys, values)
-    cask.append_puts(cask.applied + 1, 1, 1, [0] * len(keys), keys, sizes, records)
+    cask.append(cask.applied + 1, 1, 1, Columns([0] * len(keys), keys, sizes, records))
 
 
 @given(

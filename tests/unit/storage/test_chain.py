@@ -14,17 +14,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from respkv.storage import Bitcask, Damaged, Record, batch, check, record
+from respkv.storage import batch, record
 from respkv.storage import delta as delta_format
 from respkv.storage.batch import Patch
 from respkv.storage.bitcask import chain, live
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
+from respkv.storage.bitcask.check import check
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, locate, offset_of
 from respkv.storage.columns import LARGE_BYTES, SIZE_MASK
 from respkv.storage.delta import EXPIRY_MAX
+from respkv.storage.errors import Damaged
+from respkv.storage.record import Record
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
-from tests.support.casks import abandon, contents, each_merge_strategy
+from tests.support.casks import CLEAR_RECORD, abandon, contents, each_merge_strategy
 from tests.support.fault_disk import FaultDisk
 
 KEY = b"key"
@@ -625,9 +629,9 @@ def test_the_encoding_of_a_batch_is_stable(cask: Bitcask) -> None:
     assert changes.columns().records == b"".join(one_by_one)
     changes.clear()
     changes.delete(b"gone")
-    assert changes.encode() == (record.CLEAR_RECORD, [])
+    assert changes.encode() == (CLEAR_RECORD, [])
     changes.put(b"a", b"1")
-    assert changes.encode() == (record.CLEAR_RECORD + one_by_one[0], rows[:1])
+    assert changes.encode() == (CLEAR_RECORD + one_by_one[0], rows[:1])
     assert cask.batch().encode() == (b"", [])
 
 

@@ -29,7 +29,9 @@ from respkv.raft.log import VoterStatus
 from respkv.raft.messages import SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SnapshotBegin, SnapshotChunk, SnapshotEnd
 from respkv.raft.segment import JournalCorrupt
 from respkv.raft.snapshot import SnapshotReceiver
-from respkv.storage import Bitcask, Damaged, Failed, check
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.check import check
+from respkv.storage.errors import Damaged, Failed
 from tests.support.casks import abandon
 from tests.support.damaged_replica import lay_out, make_replica
 from tests.support.fault_disk import CHANGES, FaultDisk, Hook, PowerLossDisk, ProcessDied

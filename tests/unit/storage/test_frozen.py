@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.storage import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.errors import Damaged
 
 

@@ -9,9 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from respkv.storage import Bitcask
 from respkv.storage.bitcask import loading
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.tunables import Tunables
+from tests.support.casks import packed_count
 
 
 @pytest.mark.parametrize("code", ["raise RuntimeError", "import os; os._exit(1)", None])
@@ -28,5 +29,5 @@ def test_keys_are_loaded_and_packed_without_numpy(tmp_path: Path, monkeypatch, c
             cask.put(b"%d" % number, b"v")
     tunables = Tunables(keydir_chunk_records=10, keydir_unpacked_keys_max=20)
     with Bitcask(tmp_path / "data", buckets=1, tunables=tunables) as cask:
-        assert len(cask) == cask.packed_count == 50
+        assert len(cask) == packed_count(cask) == 50
     assert "numpy" not in sys.modules

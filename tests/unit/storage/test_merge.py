@@ -9,9 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from respkv.storage import Bitcask, Damaged, check, encode_puts
 from respkv.storage.bitcask import maintenance, merge, slices
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.check import check
 from respkv.storage.columns import LARGE_BYTES
+from respkv.storage.errors import Damaged
+from respkv.storage.record import Columns, encode_puts
 from respkv.tunables import Tunables
 from tests.support.casks import contents, each_merge_strategy, keep_up
 from tests.support.fault_disk import Call, FaultDisk, Hook
@@ -142,7 +145,7 @@ def test_a_slice_of_small_records_holds_few_of_them(tmp_path: Path) -> None:
         for start in range(0, 60_000, 10_000):
             some = keys[start % 20_000 :][:10_000]
             sizes, records = encode_puts(some, [b"1"] * len(some))
-            cask.append_puts(start + 1, 1, 0, list(map(cask.bucket_of, some)), some, sizes, records)
+            cask.append(start + 1, 1, 0, Columns(list(map(cask.bucket_of, some)), some, sizes, records))
         for task in cask._maintenance._seal(cask.files[0]):
             task()
         parts = slices.FileScan(cask.files[0]).slices(cask.tunables.maintenance_slice_records)
@@ -331,7 +334,7 @@ def test_counters_kept_while_writing_match_the_files(tmp_path: Path) -> None:
     with Bitcask(tmp_path, segment_bytes=4096) as cask:
         keys = [b"a", b"b", b"a"]
         sizes, records = encode_puts(keys, [b"1", b"22", b"333"])
-        cask.append_puts(1, 1, 0, list(map(cask.bucket_of, keys)), keys, sizes, records)
+        cask.append(1, 1, 0, Columns(list(map(cask.bucket_of, keys)), keys, sizes, records))
         for number in range(100):
             cask.put(b"%d" % number, b"x" * 50, expire_ms=number % 2)
             if number % 10 == 0:

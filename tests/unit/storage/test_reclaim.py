@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from respkv.storage import Bitcask, check
 from respkv.storage.bitcask import maintenance
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.check import check
 from tests.support.casks import contents, keep_up
 from tests.support.fault_disk import FaultDisk
 
@@ -103,7 +104,7 @@ def test_the_active_file_is_not_ended_during_a_sliced_commit(tmp_path: Path) -> 
             cask.delete(b"%d" % key)
         batch = cask.batch()
         batch.put_long(0, b"long", [memoryview(bytes([part]) * 100_000) for part in range(3)])
-        commit = cask.commit_in_slices(batch, cask.applied + 1, 1, 1)
+        commit = cask.append_in_slices(cask.applied + 1, 1, 1, *batch.in_parts())
         next(commit)()
         reclaim(cask)
         for write in commit:

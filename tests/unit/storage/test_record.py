@@ -10,8 +10,9 @@ from zlib import crc32
 import pytest
 
 from respkv.fileio.disk import Disk
-from respkv.storage import Bitcask, columns, record
+from respkv.storage import columns, record
 from respkv.storage.bitcask import hint
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.datafile import DataFile, Name
 from respkv.storage.bitcask.frame import (
     FILE_HEAD_BYTES,
@@ -21,6 +22,7 @@ from respkv.storage.bitcask.frame import (
     decode_head,
     encode_head,
 )
+from tests.support.casks import CLEAR_RECORD
 
 
 def test_a_record_is_header_key_value_and_a_checksum_over_all_of_it() -> None:
@@ -61,7 +63,7 @@ def rows(data: bytes, start: int, end: int) -> list[columns.Row]:
 
 
 def test_records_are_parsed_and_a_truncated_one_is_rejected() -> None:
-    parts = [record.encode(1, 0, b"a", b"xy"), record.encode(0, 0, b"bb", b""), record.CLEAR_RECORD]
+    parts = [record.encode(1, 0, b"a", b"xy"), record.encode(0, 0, b"bb", b""), CLEAR_RECORD]
     data = b"".join(parts)
     assert rows(data, 0, len(data)) == [(1, 0, b"a", 0, 24), (0, 0, b"bb", 24, 23), (255, 0, b"", 47, 21)]
     assert rows(data, 24, 47) == [(0, 0, b"bb", 24, 23)]
@@ -104,7 +106,7 @@ def test_records_of_all_sizes_are_parsed_in_chunks_and_the_first_corrupt_one_is_
 def test_adding_records_to_a_hint_in_bulk_equals_adding_them_singly() -> None:
     data = b"".join(record.encode(1, 0, b"k%d" % n, b"v" * (n * 977 % 9000)) for n in range(60))
     special = record.encode(0, 0, b"k3", b"") + record.encode(1, 88, b"k4", b"v")
-    for wire in (data, data + special, data + record.CLEAR_RECORD + special):
+    for wire in (data, data + special, data + CLEAR_RECORD + special):
         one_by_one, at_once = hint.Hint(), hint.Hint()
         for records in columns.read_all(wire, 0, len(wire)):
             at_once.extend(records)

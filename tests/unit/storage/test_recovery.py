@@ -10,8 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from respkv.storage import Bitcask, Damaged, Record, check
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.check import check
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, frames
+from respkv.storage.errors import Damaged
+from respkv.storage.record import Record
 from tests.support.casks import abandon, contents
 from tests.support.fault_disk import Call, FaultDisk
 

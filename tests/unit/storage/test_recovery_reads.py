@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from respkv.fileio.reader import AHEAD_BYTES
-from respkv.storage import Bitcask, Damaged, check
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.check import check
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, encode_head, find_headers
+from respkv.storage.errors import Damaged
 from tests.support.casks import abandon
 
 MIB = 1 << 20

@@ -9,7 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
-from respkv.storage import Bitcask, Damaged, check
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.check import check
+from respkv.storage.errors import Damaged
 from respkv.storage.unreadable import current_copies, mark
 from tests.support.casks import abandon, contents, keep_up
 from tests.support.damage import BLOCK_BYTES, Damage, read_errors

@@ -9,8 +9,9 @@ import pytest
 
 from respkv.admin.transfer.export.verification import verify_stream
 from respkv.keyspace.system import LAYOUT
-from respkv.storage import Bitcask, Damaged
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.engine import LogPosition
+from respkv.storage.errors import Damaged
 from respkv.storage.unreadable import mark
 
 
