@@ -3,9 +3,8 @@
 A file that cannot be rebuilt has a *second copy* next to it, with the same bytes. That is read only if the file is
 missing, corrupt or unreadable. It is written after the file, so it lags only behind a write that has not returned.
 
-Releases up to 0.4.0 update the file alone, but they delete `journal/*.spare` whenever they open the journal. The suffix
-therefore keeps a rollback from leaving a stale second copy in `journal/`. In any other directory, store a file twice
-only if an older content is safe to use.
+Releases up to 0.4.0 updated the file alone, but deleted `journal/*.spare` whenever they opened the journal, so their
+directories have no stale second copy there.
 """
 
 from __future__ import annotations

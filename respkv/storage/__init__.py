@@ -1,11 +1,4 @@
-"""The storage engines. One directory holds one shard replica. `Bitcask` also works on its own as a durable dict:
-
-    from respkv.storage import Bitcask
-
-    with Bitcask("data") as cask:
-        cask.put(b"key", b"value")
-        cask.flush()
-        cask.get(b"key").value
+"""The storage engines. One directory holds one shard replica.
 
 Terms that all engines share:
 
@@ -24,30 +17,3 @@ Terms that all engines share:
 - A *time slice* is a step of work that is short enough not to block the event loop.
 - A *maintenance pass* is one call of `maintain`, which the engine's owner makes periodically.
 """
-
-from respkv.fileio.finding import Finding
-from respkv.storage.batch import Batch
-from respkv.storage.bitcask.bitcask import Bitcask
-from respkv.storage.bitcask.check import check, last_index
-from respkv.storage.bitcask.syncing import SyncPoint
-from respkv.storage.engine import Snapshot, SnapshotFile
-from respkv.storage.errors import Damaged, Failed, Locked, NewerFormat, StorageError
-from respkv.storage.record import Record, encode_puts
-
-__all__ = [
-    "Batch",
-    "Bitcask",
-    "Damaged",
-    "Failed",
-    "Finding",
-    "Locked",
-    "NewerFormat",
-    "Record",
-    "Snapshot",
-    "SnapshotFile",
-    "StorageError",
-    "SyncPoint",
-    "check",
-    "encode_puts",
-    "last_index",
-]

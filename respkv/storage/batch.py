@@ -132,7 +132,7 @@ class Batch:
     def put_long(self, bucket: int, key: bytes, value: list[memoryview]) -> None:
         """Sets `key` to a large string without expiry. `value` is the list of its chunks.
 
-        `Bitcask.commit_in_slices` writes it without joining the chunks. `bucket` is not used.
+        `Bitcask.append_in_slices` writes it without joining the chunks. `bucket` is not used.
         """
         self.changes[key] = LargeRecord(key, value, self._engine.tunables.value_chunk_bytes)
 

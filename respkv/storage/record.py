@@ -103,9 +103,6 @@ def encode(record_type: int, expire_ms: int, key: bytes, value: bytes) -> bytes:
     return b"".join((head, key, value, _CRC.pack(crc32(value, crc32(key, crc32(head))))))
 
 
-CLEAR_RECORD = encode(CLEAR, 0, b"", b"")
-
-
 def encode_in_parts(
     record_type: int, expire_ms: int, key: bytes, value_bytes: int, chunks: Iterable[bytes]
 ) -> Iterator[bytes]:

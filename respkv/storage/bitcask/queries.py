@@ -267,12 +267,6 @@ class KeydirQueries(BitcaskReader):
                 usage += has_objects * getsizeof(table[key]) + getsizeof(table) // len(table)
         return usage
 
-    @property
-    def packed_count(self) -> int:
-        """The number of keys in packed tables, without the hidden ones."""
-        hidden = self.buckets[self.hidden.start : self.hidden.stop]
-        return self._keydir.packing.size - sum(len(table) for table in hidden if not isinstance(table, dict))
-
 
 class _Expiries(Mapping[bytes, int]):
     """Presents the expiry tables of all buckets as one mapping."""
