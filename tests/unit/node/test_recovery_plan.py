@@ -6,7 +6,7 @@ from itertools import permutations
 
 import pytest
 
-from respkv.cluster.map import ClusterMap
+from respkv.cluster.map import OLDEST_VERSION, ClusterMap
 from respkv.control.planning.planner import Refused
 from respkv.node.recovery.plan import make_plan
 from respkv.node.recovery.report import actions, warnings
@@ -69,6 +69,6 @@ def test_added_shards_keep_their_slots_and_shards_without_slots_or_replicas_are_
     assert "shard 2 has no surviving replica" in warned(*survivors)
 
 
-@pytest.mark.parametrize(("marked", "expected"), [(0, 2), (2, 2), (3, 3)])
-def test_the_cluster_gets_the_highest_version_that_a_survivor_may_need(marked: int, expected: int) -> None:
-    assert make_plan([survivor("n1"), survivor("n2", marked_version=marked)]).map.version == expected
+@pytest.mark.parametrize("marked", [0, OLDEST_VERSION - 1])
+def test_recovery_raises_a_low_cluster_version(marked: int) -> None:
+    assert make_plan([survivor("n1"), survivor("n2", marked_version=marked)]).map.version == OLDEST_VERSION

@@ -67,9 +67,9 @@ def named(ports: list[int], suffix: str = "test") -> Topology:
     return Topology.build(nodes, 1, len(nodes), cluster_id="c")
 
 
-def pair() -> list[End]:
+def pair(**tunables: float) -> list[End]:
     nodes = named(peer_ports(2))
-    return [end_with(nodes, name, changed(nodes), link_lookup_s=0.01) for name in ("n1", "n2")]
+    return [end_with(nodes, name, changed(nodes), link_lookup_s=0.01, **tunables) for name in ("n1", "n2")]
 
 
 @in_a_loop
@@ -88,7 +88,7 @@ async def test_peers_connect_when_a_lookup_outlasts_many_dials(dns: FakeResolver
 @pytest.mark.parametrize("fault", ["silent", "failing"])
 @in_a_loop
 async def test_a_node_that_has_only_accepted_redials_while_the_resolver_is_down(dns: FakeResolver, fault: str) -> None:
-    one, two = pair()
+    one, two = pair(dial_head_start_s=0.01)
     two.peers.use(changed(Topology.build([Node("n2", LOCAL, 1, 2, two.port)], 1, 1, cluster_id="c")))
     two.vetter = Mock(link_up=lambda name, _version: two.peers.unblock(name))  # accepts an unlisted node
     async with started(two, one):
