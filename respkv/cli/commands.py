@@ -127,10 +127,10 @@ command is unknown, or if one fails on which later lines depend: SELECT, SWAPDB,
 MULTI, DISCARD, WATCH, UNWATCH, AUTH, HELLO, RESET, or a transaction with one of
 them. A SELECT after MULTI is first tried on a second connection.
 
-The input may be UTF-16, and have byte-order marks, CRLF line ends, and comment
-lines that start with #. A line is rejected if it has unbalanced quotes, a stray
-CR or byte-order mark, "# text" after a command, or CLIENT REPLY OFF or SKIP.
-Nothing of a file is then sent; a pipe stops at that line.
+The input may be UTF-16, and have byte-order marks, CRLF or CR line ends, and
+comment lines that start with #. A line is rejected if it has unbalanced quotes,
+a stray CR or byte-order mark, "# text" after a command, or CLIENT REPLY OFF or
+SKIP. Nothing of a file is then sent; a pipe stops at that line.
 
 Each line waits for its reply, so load data with --pipe, which sends many
 commands at a time under the same rules. It also reads RESP, and ends with the

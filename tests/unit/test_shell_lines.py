@@ -24,7 +24,7 @@ def read(data: bytes, stream=io.BytesIO):
 
 
 @pytest.mark.parametrize("stream", [io.BytesIO, Trickle])
-@pytest.mark.parametrize("end", ["\n", "\r\n"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("mark", ["", "\ufeff"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 def test_encodings_and_line_ends_give_the_same_commands(encoding, mark, end, stream):
@@ -33,7 +33,7 @@ def test_encodings_and_line_ends_give_the_same_commands(encoding, mark, end, str
     assert read(concatenated.encode(encoding), stream) == COMMANDS
 
 
-@pytest.mark.parametrize("end", [b"", b"\n", b"\r\n"])
+@pytest.mark.parametrize("end", [b"\n", b"\r\n"])
 @pytest.mark.parametrize(
     ("text", "args"),
     [
@@ -65,8 +65,8 @@ def test_values_are_unchanged(text, args, end):
         ("\u200bSELECT 9\n".encode(), "line 1: the line contains U.200B"),
         (b"DEL tmp # but don't touch orders\n", "line 1: a comment must be on its own line"),
         (b"*2\r\n$4\r\nECHO\r\n$8\r\nFLUSHALL\r\n", "line 1: the input is in the Redis protocol"),
-        (b"DEL a\r  SET b 1\r", "line 1: a CR is inside"),
-        (b"# title\r DEL a\r", "line 1: a CR is inside"),
+        (b"DEL a\r  SET b 1\r\n", "line 1: a CR is inside"),
+        (b"# title\r DEL a\r\n", "line 1: a CR is inside"),
         (b"PING\nSET a 'b\nPING\n", "line 2: unbalanced quotes"),
     ],
 )

@@ -147,13 +147,13 @@ def _chunks(stream: BufferedIOBase, before_read: Callable[[], None]) -> Iterator
 
 
 def _lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Splits at LF. A CR ends no line, because values can contain it."""
-    pending = bytearray()
+    """Splits at LF. Values can contain CR, so that ends lines only in an input without LF."""
+    pending, has_lf = bytearray(), False
     for chunk in chunks:
         *ended, rest = chunk.split(b"\n")
         if ended:
             ended[0] = b"".join((pending, ended[0]))
-            pending.clear()
+            pending, has_lf = bytearray(), True
             yield from ended
         pending += rest
-    yield bytes(pending)
+    yield from [bytes(pending)] if has_lf else bytes(pending).splitlines()
