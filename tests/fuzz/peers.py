@@ -66,6 +66,7 @@ from tests.support.fault_disk import FaultDisk
 from tests.support.lone_replica import lone_replica, small_config
 from tests.support.one_leader import old_entry
 from tests.support.peer_services import FakePeers
+from tests.unit.peers.links import GREETING
 
 SECRET = b"secret"
 FRAGMENTS = (FRAGMENT, FRAGMENT | LAST, FRAGMENT | RAW, FRAGMENT | RAW | LAST)
@@ -195,7 +196,7 @@ def frames_after_the_handshake(rng: Random) -> None:
     hello: Any = [HELLO, "n2", *peers.hello[2:]]
     if rng.randrange(3) == 0:
         hello = mutate_value(rng, hello)
-    stream = other.take_output() + frame(encode([hello]))
+    stream = other.take_output() + frame(encode([hello, [PING, 0, None, GREETING]]))
     for _ in range(rng.randrange(6)):
         sent = [rng.randrange(30), 0, *(any_value(rng) for _ in range(rng.randrange(5)))]
         content: Any = [[PING], sent, [rng.choice((PING, LEAVING, LEFT))]]
