@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import socketserver
 import sys
 import threading
@@ -18,8 +19,11 @@ from typing import Any
 
 import hiredis
 
-from respkv.cluster.topology import Topology
+from respkv.cluster.map import NEWEST_VERSION
+from respkv.cluster.topology import Node, Topology
 from respkv.config import Config, load
+from respkv.control.status import ClusterStatus, MemberStatus, ShardStatus
+from respkv.control.status_info import to_info
 
 CONFIG: Config
 TOPOLOGY: Topology
@@ -35,9 +39,54 @@ def leaders() -> dict[int, str]:
     return found
 
 
+def member(node: Node) -> MemberStatus:
+    with socket.socket() as probe:
+        is_alive = probe.connect_ex((node.host, node.port)) == 0
+    return MemberStatus(
+        id=node.id,
+        address=node.address,
+        host=node.host,
+        port=node.port,
+        cluster_port=node.port,
+        peer_port=node.peer_port,
+        tls_port=0,
+        zone=node.id,
+        version=NEWEST_VERSION if is_alive else None,
+        is_alive=is_alive,
+        since_ms=0,
+    )
+
+
+def membership() -> ClusterStatus:
+    shards = (
+        ShardStatus(
+            id=each.id,
+            leader=leaders()[each.id],
+            replicas=each.replicas,
+            voters=each.replicas,
+            non_voters=(),
+            slots=TOPOLOGY.slot_count(each.id),
+        )
+        for each in TOPOLOGY.shards
+    )
+    return ClusterStatus(
+        node=CONFIG.node,
+        revision=1,
+        epoch=TOPOLOGY.epoch,
+        version=NEWEST_VERSION,
+        nodes=tuple(map(member, TOPOLOGY.nodes)),
+        removed=(),
+        shards=tuple(shards),
+        change=None,
+        last_change=None,
+        warnings=(),
+    )
+
+
 def info() -> str:
     lines = [f"node:{CONFIG.node}", f"cluster_id:{CONFIG.cluster.id}", f"run_id:{os.getpid()}"]
-    lines += [f"tcp_port:{CONFIG.port}", "connected_clients:1"]
+    lines += [f"tcp_port:{CONFIG.port}", "connected_clients:1", f"epoch:{TOPOLOGY.epoch}"]
+    lines += [f"{name}:{value}" for name, value in to_info(membership()).items()]
     for shard in TOPOLOGY.shards_of(CONFIG.node):
         leader = leaders()[shard.id]
         role = "leader" if leader == CONFIG.node else "follower"

@@ -85,7 +85,7 @@ def test_restoring_a_file_points_to_import(
     tmp_path: Path, flags: list[str], url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (file := tmp_path / "backup.rdb").touch()
-    assert main(["restore", str(file), *flags]) == (1 if flags else 2)
+    assert main(["restore", str(file), *flags]) == 2
     assert capsys.readouterr().err.endswith(f"respkv import {file} --url {url}`\n")
 
 
