@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 from tests.released.checks import assert_holds, change
 from tests.released.version import CURRENT, VERSIONS, cluster, restart
 from tests.support.cluster import wait_until
 
-REMEDY = "through 0.9.0"
+REFUSAL = "node {} runs a release before 0.9.0: upgrade all nodes to 0.9.0 first, or stop all nodes"
 
 
 def test_a_link_and_a_join_request_are_refused_and_the_cluster_keeps_serving(tmp_path: Path) -> None:
@@ -19,16 +20,23 @@ def test_a_link_and_a_join_request_are_refused_and_the_cluster_keeps_serving(tmp
         earlier.run(old)
         for node in nodes.nodes:
             node.start()
-        wait_until(lambda: REMEDY in first.log() and REMEDY in second.log(), "both refuse the link")
+        wait_until(lambda: all(REFUSAL.format("n3") in node.log() for node in (first, second)), "both refuse n3")
         wait_until(lambda: first.call("DBSIZE"), "the current nodes serve")
         expected = change(first, version.contents()["cluster"])
         assert not first.is_connected_to(old.name)
 
         joining = nodes.add_node("n4")
         earlier.run(joining)
-        assert REMEDY in joining.startup_error()
+        joining.start()
+        wait_until(lambda: "join_revoked" in first.log(), "the join is undone")
+        assert REFUSAL.format("n4") in first.log()
+        assert [node["id"] for node in json.loads(first.call("CLUSTER", "CHANGE", "STATUS"))["nodes"]] == [
+            "n1",
+            "n2",
+            "n3",
+        ]
+        joining.kill()
         nodes.nodes.remove(joining)
-        assert b"n4" not in first.call("CLUSTER", "CHANGE", "STATUS")
 
         restart(nodes, old, CURRENT)
         assert_holds(old, expected)
