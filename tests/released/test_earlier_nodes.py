@@ -7,9 +7,13 @@ from pathlib import Path
 
 from tests.released.checks import assert_holds, change
 from tests.released.version import CURRENT, VERSIONS, cluster, restart
-from tests.support.cluster import wait_until
+from tests.support.cluster import NodeProcess, wait_until
 
 REFUSAL = "node {} runs a release before 0.9.0: upgrade all nodes to 0.9.0 first, or stop all nodes"
+
+
+def members(node: NodeProcess) -> list[str]:
+    return [each["id"] for each in json.loads(node.call("CLUSTER", "CHANGE", "STATUS"))["nodes"]]
 
 
 def test_a_link_and_a_join_request_are_refused_and_the_cluster_keeps_serving(tmp_path: Path) -> None:
@@ -30,11 +34,7 @@ def test_a_link_and_a_join_request_are_refused_and_the_cluster_keeps_serving(tmp
         joining.start()
         wait_until(lambda: "join_revoked" in first.log(), "the join is undone")
         assert REFUSAL.format("n4") in first.log()
-        assert [node["id"] for node in json.loads(first.call("CLUSTER", "CHANGE", "STATUS"))["nodes"]] == [
-            "n1",
-            "n2",
-            "n3",
-        ]
+        wait_until(lambda: members(first) == ["n1", "n2", "n3"], "n4 is removed")
         joining.kill()
         nodes.nodes.remove(joining)
 
