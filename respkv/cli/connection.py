@@ -98,7 +98,7 @@ class SourceTlsFlags:
 
         `source` is empty if the source is a file.
         """
-        sources, targets = _split(source, "SOURCE"), _split(url, "--url")
+        sources, targets = _split(source, "SOURCE") if source else [], _split(url, "--url")
         _require_tls(asdict(self), sources, "SOURCE")
         _require_tls(asdict(common), [*sources, *targets], "--url or SOURCE")
         shared = common.options()
