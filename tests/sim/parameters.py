@@ -136,7 +136,7 @@ FEATURES = {
     "cold reads": Feature(0.5, _family(COLD_FROM)),
     "slow links": Feature(0.25, _family(SLOW_LINKS_FROM)),
     "client tasks": Feature(0.3, _family(ORDER_FROM)),
-    "ordered pipelines": Feature(0.5),  # of the seeds with client tasks
+    "ordered pipelines": Feature(0.8),  # of the seeds with client tasks
     "notifications": Feature(0.6),  # likewise
     "overload": Feature(0.5, _family(OVERLOAD_FROM)),
     "pairs": Feature(0.4),  # of the seeds with overload
@@ -273,7 +273,7 @@ class Parameters:
 
     @property
     def orders_pipelines(self) -> bool:
-        return bool(self.options.get("ordered_pipelines"))
+        return bool(self.options.get("ordered_pipelines", True))
 
 
 def small_tunables(parameters: Parameters) -> Tunables:

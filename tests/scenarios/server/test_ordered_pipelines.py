@@ -1,4 +1,4 @@
-"""With `ordered-pipelines`, a standalone connection's commands take effect in order on any number of shards."""
+"""A standalone connection's commands take effect in order on any number of shards."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def hold_commits(sim: Sim, shard: int):
 @pytest.mark.parametrize("options", [{}, GENERAL], ids=["batched", "general"])
 @pytest.mark.parametrize("gap_s", [0, 0.02])
 def test_a_job_exists_before_its_id_is_queued(options, gap_s):
-    with Sim(shards=3, ordered_pipelines=True, **options) as sim:
+    with Sim(shards=3, **options) as sim:
         slow_keys, fast_keys = iter(sim.keys_of_shard(1, 16)), iter(sim.keys_of_shard(2, 16))
         for first in FIRST.values():
             for second in SECOND.values():
@@ -57,7 +57,7 @@ def test_a_job_exists_before_its_id_is_queued(options, gap_s):
 
 
 @pytest.mark.parametrize(("setting", "cluster_view"), [("no", False), ("yes", True)])
-def test_shards_are_independent_by_default_and_in_the_cluster_view(setting, cluster_view):
+def test_shards_are_independent_without_the_option_and_in_the_cluster_view(setting, cluster_view):
     with Sim(shards=2) as sim:
         sim.transfer(1, sim.leader(0))
         (fast,), (slow,), name = sim.keys_of_shard(0), sim.keys_of_shard(1), sim.leader(0)
@@ -69,7 +69,7 @@ def test_shards_are_independent_by_default_and_in_the_cluster_view(setting, clus
 
 
 def test_a_later_command_does_not_overtake_a_read():
-    with Sim(shards=3, ordered_pipelines=True) as sim:
+    with Sim(shards=3) as sim:
         name = sim.leader(2)
         (remote,), (local,) = sim.keys_of_shard(1), sim.keys_of_shard(2)
         reads = sim.hold(READ, sources=name)
@@ -83,7 +83,7 @@ def test_a_later_command_does_not_overtake_a_read():
 
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_bulk_load_is_not_committed_command_by_command(nodes):
-    with Sim(nodes=nodes, shards=3, ordered_pipelines=True) as sim, sim.connect("a") as client:
+    with Sim(nodes=nodes, shards=3) as sim, sim.connect("a") as client:
         client.pipeline("HELLO 3", "SELECT 2", "SET text x")
         before = log_entries(sim)
         commands = [each for n in range(400) for each in (f"SET key{n} {n}", f"incr key{n}", f"GET key{n}")]
@@ -99,7 +99,7 @@ def test_a_bulk_load_is_not_committed_command_by_command(nodes):
 
 @pytest.mark.parametrize("shard", [0, 2])
 def test_blocked_clients_are_served_between_the_commands(shard):
-    with Sim(shards=3, ordered_pipelines=True) as sim:
+    with Sim(shards=3) as sim:
         (queue, stream), (job,) = sim.keys_of_shard(shard, 2), sim.keys_of_shard(1)
         worker, reader = sim.send("b", f"BRPOP {queue} 0"), sim.send("c", f"XREAD BLOCK 0 STREAMS {stream} $")
         sim.run(0.1)
@@ -113,7 +113,7 @@ def test_blocked_clients_are_served_between_the_commands(shard):
 
 def test_a_client_that_reads_no_replies_cannot_exceed_the_limit_on_them():
     tunables = Tunables(reply_bytes_max=256 << 10, reply_memory_bytes=2 << 20)
-    with Sim(shards=2, ordered_pipelines=True, tunables=tunables) as sim:
+    with Sim(shards=2, tunables=tunables) as sim:
         keys, client = [*sim.keys_of_shard(0), *sim.keys_of_shard(1)], sim.connect("c")
         client.pipeline(*(["SET", key, "x" * 200_000] for key in keys))
         connection, held = client.socket.protocol, []
@@ -126,7 +126,7 @@ def test_a_client_that_reads_no_replies_cannot_exceed_the_limit_on_them():
 
 
 def test_a_refusal_fails_only_the_commands_that_it_concerns():
-    with Sim(nodes=1, shards=3, ordered_pipelines=True, tunables=Tunables(reply_bytes_max=70_000)) as sim:
+    with Sim(nodes=1, shards=3, tunables=Tunables(reply_bytes_max=70_000)) as sim:
         keys, value = [f"key{n}" for n in range(12)], "v" * 10_000
         client = sim.connect("a")
         client.pipeline(*(f"SET {key} {value}" for key in keys))
@@ -135,7 +135,7 @@ def test_a_refusal_fails_only_the_commands_that_it_concerns():
 
 
 def test_a_pipeline_that_runs_as_a_transaction_is_tracked():
-    with Sim(shards=3, ordered_pipelines=True) as sim, sim.connect("a") as client:
+    with Sim(shards=3) as sim, sim.connect("a") as client:
         client.pipeline("HELLO 3", "SELECT 1", "CLIENT TRACKING ON")
         client.pipeline(*(f"INCR key{n}" for n in range(12)), "GET cached")
         sim.client("b", db=1).set("cached", 1)
@@ -143,7 +143,7 @@ def test_a_pipeline_that_runs_as_a_transaction_is_tracked():
 
 
 def test_status_warns_if_only_some_nodes_have_the_option():
-    with Sim(shards=2, ordered_pipelines=True) as sim:
+    with Sim(shards=2) as sim:
 
         def warnings():
             nodes = [Mock(node=name, error="", is_strict=False, info=sim.info(name)) for name in sim.running]

@@ -77,12 +77,11 @@ def test_an_aborted_transaction_publishes_nothing():
 
 @pytest.mark.parametrize("through", ["a", "c"])
 @pytest.mark.parametrize("publish", [["PUBLISH news m"], ["MULTI", "INCR n", "PUBLISH news m", "EXEC"]], ids=len)
-def test_with_ordered_pipelines_a_message_precedes_the_invalidations_of_later_writes(through, publish):
-    with Sim(ordered_pipelines=True) as sim, sim.connect("b") as listener:
-        listener.pipeline("HELLO 3", "CLIENT TRACKING ON", "MGET key1 key2", "SUBSCRIBE news")
+def test_a_message_precedes_the_notifications_of_later_writes(through, publish):
+    with Sim(notify_keyspace_events="E$") as sim, sim.connect("b") as listener:
+        listener.pipeline("SUBSCRIBE __keyevent@0__:set", "SUBSCRIBE news")
         sim.connect(through).pipeline("SET key1 1", *publish, "SET key2 1")
-        expected = [[b"invalidate", [b"key1"]], [b"message", b"news", b"m"], [b"invalidate", [b"key2"]]]
-        assert listener.replies(3) == expected
+        assert [message[-1] for message in listener.replies(3)] == [b"key1", b"m", b"key2"]
 
 
 @pytest.mark.parametrize("padding", [0, 510, 511])

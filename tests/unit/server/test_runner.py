@@ -126,6 +126,7 @@ class World:
         self.faults: list[tuple[Connection, Exception]] = []
         self.writer = Writer(self.stats, self.wake)
         order = Order(self.router, lambda: False, lambda _args: False)
+        order.ordered_pipelines = False
         cross_shard, general = Mock(router=self.router), cast("Any", None)
         batched = BatchedRoute(cross_shard, order, Mock(), self.timekeeper, ())
         self.runner = CommandRunner(
