@@ -21,7 +21,7 @@ import re
 from collections.abc import Callable, Iterator
 from functools import cache, lru_cache
 from operator import getitem, itemgetter
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 Matcher = Callable[[bytes], bool]
 _Class = bytes
@@ -57,7 +57,21 @@ def matcher(pattern: bytes, ignore_case: bool = False) -> Matcher:
 
 def key_matcher(pattern: bytes) -> Matcher:
     """The matcher of KEYS and SCAN, for which a single `*` also matches the empty key."""
-    return _everything if pattern == b"*" else matcher(pattern)
+    if pattern == b"*":
+        return _everything
+    return _whole_regex(pattern) if len(pattern) <= _SHORT_PATTERN_BYTES else matcher(pattern)
+
+
+@lru_cache(maxsize=256)
+def _whole_regex(pattern: bytes) -> Matcher:
+    """Takes longer to compile than `matcher`, but matches several times as fast. KEYS holds all shards meanwhile."""
+    fragments: list[list[_Class]] = [[]]
+    for _ in _parse(pattern, False, fragments):
+        pass
+    regex, *later = (b"".join(map(_regex_of, classes)) for classes in fragments)
+    if later:  # an atomic group keeps the leftmost match of its fragment
+        regex = b"(?=.)%b%b.*%b" % (regex, b"".join(b"(?>.*?%b)" % each for each in later[:-1]), later[-1])
+    return cast("Matcher", re.compile(regex, re.DOTALL).fullmatch)
 
 
 def _everything(text: bytes) -> bool:
