@@ -31,7 +31,7 @@ class Routing:
 
     # -- with several shards
     is_cross_shard: bool = False  # a server command that takes the cross-shard route
-    is_measured: bool = False  # its parts are measured before they are transferred
+    reads_keyspace: bool = False  # it reads the keys of all shards at one instant
     is_polled: bool = False  # a shard may run it in the background, while the client's node polls for the result
     reads_streams: bool = False  # it reads all its keys, which are streams, and waits only with BLOCK
     moves_element: bool = False  # it waits for its first key only, and pushes to its second
