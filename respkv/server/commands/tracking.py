@@ -46,6 +46,7 @@ def client_tracking(call: Call, clients: ClientRegistry, feed: Feed, tracking: T
     if current is not None:
         prefixes = [*current.prefixes, *prefixes]
         tracker.holds, tracker.caching = current.holds, current.caching
+        tracker.caches_scripts, tracker.script_reads = current.caches_scripts, current.script_reads
     ready = feed.begin()
     tracking.turn_on(tracker, prefixes)  # before the reply: pipelined commands may follow
     call.connection.update_slow_path()

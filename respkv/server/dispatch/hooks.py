@@ -15,7 +15,8 @@ from respkv.server.events.tracking import Tracking
 from respkv.server.limits.pause import Pause
 from respkv.server.session.request import Request
 from respkv.server.session.session import REPLY_OFF, Session
-from respkv.shard.protocol.operations import uses_indexes
+from respkv.server.session.subscriptions import READ_ONLY_SUFFIX
+from respkv.shard.protocol.operations import can_read, uses_indexes
 from respkv.shard.protocol.runs import AS_OP, CLUSTERED, sent_by
 from respkv.shard.replica.replica import Replica
 from respkv.shard.state.scripts import Scripts, runs_scripts
@@ -73,7 +74,10 @@ class Hooks:
         if session.tracker is None or spec.kind != "data":
             return
         if self._script_may_read(args) if spec.routing.uses_scripts else spec.is_readonly:
-            self._tracking.remember(self._tracking.trackers[session.id], spec_keys(spec, args))
+            tracker = self._tracking.trackers[session.id]
+            self._tracking.remember(tracker, spec_keys(spec, args))
+            if spec.routing.uses_scripts and runs_scripts(args):
+                self._tracking.expect_script_reads(tracker)
 
     def may_be_cached(self, session: Session) -> bool:
         """Returns whether a client may cache the reply to its next read, which must then come from the leader.
@@ -142,21 +146,26 @@ def is_restricted_script(session: Session, spec: Spec) -> bool:
 
 
 def noloop_mark(session: Session, args: list[bytes]) -> bytes:
-    """Returns the tag that identifies a command's writes if its client uses CLIENT TRACKING NOLOOP, and otherwise b"".
+    """Returns the client mark for a command, or b"" if it needs none.
 
-    As in Redis, NOLOOP does not cover scripts in broadcast mode.
+    With NOLOOP it identifies the client's writes. As in Redis, that does not cover scripts in broadcast mode. On a
+    script it also has the leaders report the undeclared keys that it reads.
     """
     tracker = session.tracker
-    if tracker is None or not tracker.noloop or (tracker.bcast and runs_scripts(args)):
+    if tracker is None or not (tracker.noloop or tracker.caches_scripts):
         return b""
-    return tracker.mark
+    if not runs_scripts(args):
+        return tracker.mark if tracker.noloop else b""
+    if tracker.bcast:
+        return b""
+    return tracker.mark + READ_ONLY_SUFFIX if can_read(args) else tracker.mark
 
 
 def for_shard(session: Session, args: list[bytes], database: int | None = None, flags: int = 0) -> list[bytes]:
     """Wraps a command with the client state that its shard needs.
 
-    That is the database (by default the selected one) and, with CLIENT TRACKING NOLOOP, the tag that identifies the
-    client's writes. Scripts and FT commands also carry the name of a user with ACL restrictions, and scripts whether
+    That is the database (by default the selected one) and the client mark, if the command needs it.
+    Scripts and FT commands also carry the name of a user with ACL restrictions, and scripts whether
     Redis Cluster's rules apply because the client uses `cluster-port`. `flags` is 0, or `TENTATIVE` to have the command
     rolled back if one of its scripts needs another shard.
     """

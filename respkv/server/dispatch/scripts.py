@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
@@ -19,6 +19,7 @@ from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.scope import sort_pattern_error
 from respkv.server.dispatch.script_loader import ScriptLoader
 from respkv.server.dispatch.strict import needs_cluster_support
+from respkv.server.events.changes import Feed
 from respkv.server.events.follow_ups import Done, FollowUp
 from respkv.server.events.monitor import Monitors
 from respkv.server.events.script_messages import ScriptMessages
@@ -57,6 +58,7 @@ class ScriptBridge:
         renamed: RenamedCommands,
         timekeeper: Timekeeper,
         monitors: Monitors,
+        feed: Feed,
         messages: ScriptMessages,
         debug_flags: DebugFlags,
         handlers: Handlers,
@@ -70,6 +72,7 @@ class ScriptBridge:
         self._router = router
         self._timekeeper = timekeeper
         self._monitors = monitors
+        self._feed = feed
         self._config = config
         self._access = access
         self._messages = messages
@@ -137,6 +140,10 @@ class ScriptBridge:
         session.is_unix = True  # it has no local address, so CLUSTER reports the configured ones
         connection = cast("Any", SimpleNamespace(session=session, is_local=False))  # all that these handlers use
         return cast("Reply", self._handlers.run(ScriptCall(spec, args, connection, Caller(), 0, in_transaction=True)))
+
+    def report_read(self, mark: bytes, keys: Iterable[bytes]) -> None:
+        if own := [key for key in keys if self._router.shard_of(key) == self._shard]:
+            self._feed.script_read(self._shard, mark, own)
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
         self._timekeeper.called(spec, args, seconds)

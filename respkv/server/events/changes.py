@@ -16,6 +16,9 @@ leader. Every later change on that leader is either delivered here or causes an 
 subscription after the read, its first message causes an invalidation. Changes on another leader carry another term. A
 cached value can therefore be stale while a message is in flight, and for `tracking_silence_s` if this node is cut
 off from the leader, but never indefinitely.
+
+Only the leader knows which undeclared keys a script reads. It reports each one in the feed when it is read, and so
+before any later change. If the report is lost, changes may have been missed too, and the whole cache is invalidated.
 """
 
 from __future__ import annotations
@@ -26,8 +29,8 @@ from typing import Final
 from respkv.cluster.map import ClusterMap
 from respkv.peers.service import Service
 from respkv.server.events import settling
-from respkv.server.events.peer_messages import Changed, PeerMessages
-from respkv.server.events.tracking import Tracking
+from respkv.server.events.peer_messages import Changed, PeerMessages, ScriptRead
+from respkv.server.events.tracking import Tracking, node_of
 from respkv.shard.handle import ShardHandle
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
@@ -47,7 +50,7 @@ class Feed(Service):
         watchers: the other nodes that are subscribed.
     """
 
-    messages = (Changed,)
+    messages = (Changed, ScriptRead)
 
     def __init__(
         self,
@@ -113,6 +116,14 @@ class Feed(Service):
         if not self._peer_messages.send(peer, Changed(shard, term, generation, whole, keys)):
             self._advance_generation(peer, shard)
 
+    def script_read(self, shard: int, mark: bytes, keys: list[bytes]) -> None:
+        """Tells the node of the client with `mark` that its script has read `keys` on this node."""
+        node = node_of(mark)
+        if node == self._node:
+            self._tracking.remember_script_read(mark, keys)
+        elif node in self.watchers and not self._peer_messages.send(node, ScriptRead(shard, mark, keys)):
+            self._advance_generation(node, shard)
+
     def _advance_generation(self, peer: str, shard: int) -> None:
         self._generations[peer, shard] = self._generations.get((peer, shard), 0) + 1
 
@@ -169,7 +180,10 @@ class Feed(Service):
             self._tracking.invalidate_shard(shard)
             self._call_ready()
 
-    def receive(self, peer: str, message: Changed) -> None:
+    def receive(self, peer: str, message: Changed | ScriptRead) -> None:
+        if isinstance(message, ScriptRead):
+            self._tracking.remember_script_read(message.mark, message.keys)
+            return
         known = self._sources[message.shard]
         if self.caches and (known is None or message.term >= known[1]):
             self._note_source(message.shard, (peer, message.term, message.generation))

@@ -12,6 +12,7 @@ so follow that script's messages (`count_through_script`).
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from itertools import chain
 from typing import cast
 
@@ -71,11 +72,13 @@ class _KeyUses:
     Attributes:
         first_write: by key, the first write that no read follows.
         last_undeclared: the last command that may write keys without naming them.
+        has_script: a command may read keys without naming them.
     """
 
     def __init__(self, commands: list[list[bytes]], replies: list[bytes]) -> None:
         self.first_write: dict[bytes | None, int] = {}
         self.last_undeclared = 0
+        self.has_script = False
         self._last_read: dict[bytes | None, int] = {}
         self._last_opaque = 0  # a command that may read any key, or change the protocol
         queued: list[list[bytes]] | None = None
@@ -98,7 +101,7 @@ class _KeyUses:
         return max(self._last_opaque, self._last_read.get(key, 0))
 
     def read_of(self, keys: set[bytes]) -> set[bytes]:
-        return keys if self._last_opaque else cast("set[bytes]", self._last_read.keys() & keys)
+        return keys if self._last_opaque or self.has_script else cast("set[bytes]", self._last_read.keys() & keys)
 
     def _add(self, position: int, args: list[bytes], *, has_failed: bool = False) -> None:
         try:
@@ -111,8 +114,10 @@ class _KeyUses:
         if spec is None or spec.name in ("exec", "hello", "reset"):
             self._last_opaque = position
             self.first_write.clear()
+            self.has_script = True
             return
-        if keys and _may_read(spec):
+        self.has_script |= _is_script(spec)
+        if _may_read(spec, keys):
             for key in (*keys, None):
                 self._last_read[key] = position
                 if self.first_write.get(key, position) < position:
@@ -135,6 +140,10 @@ class Placement:
         return sorted(
             {key for entry in connection.reply_queue for key in self._uses_of(connection, entry).read_of(keys)}
         )
+
+    def has_script(self, connection: Connection) -> bool:
+        """Returns whether one of the client's unanswered commands may run a script."""
+        return any(self._uses_of(connection, entry).has_script for entry in connection.reply_queue)
 
     def place(self, connection: Connection, key: bytes | None, data: bytes) -> bool:
         """Queues `data` ahead of some replies, or returns False. It invalidates `key`, or with None all keys."""
@@ -197,7 +206,7 @@ def count_ready(connection: Connection, commands: list[list[bytes]], *, only_flu
             keys = spec_keys(spec, args) if spec.kind == "data" else ()
         except RespError:
             continue
-        if _may_read(spec) and keys and index >= 0 and (None in written or not written.isdisjoint(keys)):
+        if _may_read(spec, keys) and index >= 0 and (None in written or not written.isdisjoint(keys)):
             return index if multi_at < 0 else multi_at
         if spec.routing.flushes:
             writes.add(None)
@@ -230,6 +239,11 @@ def _commands_of(connection: Connection, entry: QueuedReplies) -> list[list[byte
     return [entry.commands[entry.connections.index(connection)]] if isinstance(entry, CrossClientBatch) else []
 
 
-def _may_read(spec: Spec) -> bool:
-    """Whether the client may cache the command's reply."""
-    return spec.is_readonly or spec.routing.uses_scripts
+def _may_read(spec: Spec, keys: Sequence[bytes]) -> bool:
+    """Whether the client may cache the reply to a command that names `keys`."""
+    return (spec.is_readonly and bool(keys)) or _is_script(spec)
+
+
+def _is_script(spec: Spec) -> bool:
+    """False for commands that only manage scripts, such as SCRIPT LOAD."""
+    return spec.routing.uses_scripts and bool(spec.key_specs)

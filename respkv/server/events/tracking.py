@@ -9,6 +9,9 @@ invalidation, for example after FLUSHALL, carries a null instead of keys. In bro
 changed key that has one of its prefixes, batched per loop iteration. At most `keys_max` (`tracking-table-max-keys`)
 keys are tracked; beyond that the oldest are invalidated.
 
+The undeclared keys of a script are tracked when their leader reports the read (`remember_script_read`). An invalidation
+of such a key follows the replies to all scripts in flight, because any of them may have read it.
+
 With NOLOOP, a client gets no invalidation for a change that has its client mark, and the key stays tracked.
 
 With REDIRECT, an invalidation can overtake the reply to a read of the new value. The key then stays tracked too.
@@ -27,7 +30,7 @@ from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
 from respkv.server.events.invalidation_order import Placement, count_ready
 from respkv.server.events.outbox import Outbox
-from respkv.server.session.subscriptions import TrackingState
+from respkv.server.session.subscriptions import READ_ONLY_SUFFIX, TrackingState
 
 _CHANNEL: Final = b"__redis__:invalidate"
 _EVICTION_BATCH: Final = 100  # tracked keys evicted per call, at most
@@ -37,12 +40,18 @@ Keys = list[bytes] | None
 """The keys to invalidate, or None for all keys."""
 
 
+def node_of(mark: bytes) -> str:
+    """Returns the node of the client with this mark."""
+    return mark.rsplit(b":", 2)[0].decode(errors="replace")
+
+
 class Tracker(TrackingState):
     """One client that uses client-side caching.
 
     Attributes:
         holds: the shards from which the client may have cached keys, in the default mode.
         fresh: whether the client may have cached anything since its whole cache was last invalidated.
+        script_reads: the tracked keys that a leader has reported for the client's scripts.
         is_starting: the client's commands wait for the reply to CLIENT TRACKING ON, so it has cached nothing.
     """
 
@@ -51,6 +60,7 @@ class Tracker(TrackingState):
         self.connection = connection
         self.holds: set[int] = set()
         self.fresh = True
+        self.script_reads: set[bytes] = set()
         self.is_starting = False
 
 
@@ -61,7 +71,7 @@ class Tracking:
         clients: all clients of the node, by id.
         shard_of_slot: the shard of each hash slot.
         shards: the number of shards.
-        incarnation: a random id of this process, so that its marks differ from those of other processes.
+        process: the node's id, a colon and a random id of this process. Each client mark starts with it.
     """
 
     def __init__(
@@ -70,7 +80,7 @@ class Tracking:
         outbox: Outbox,
         shard_of_slot: Sequence[int],
         shards: int,
-        incarnation: str,
+        process: str,
     ) -> None:
         self.keys_max = 0
         self.trackers: dict[int, Tracker] = {}
@@ -82,7 +92,7 @@ class Tracking:
         self._keys_of: list[defaultdict[int, set[bytes]]] = [defaultdict(set) for _ in range(shards)]  # by client
         self._departed: set[int] = set()  # clients that have stopped tracking, and may still be in the tables
         self._items_at_tick = 0
-        self._incarnation = incarnation.encode()
+        self._mark_prefix = process.encode() + b":"
         self._placement = Placement()
         self._prefixes: dict[bytes, dict[int, None]] = {}
         self._prefix_lengths: Counter[int] = Counter()  # the number of prefixes of each length
@@ -104,7 +114,7 @@ class Tracking:
     # -- clients
 
     def mark_of(self, client: int) -> bytes:
-        return b"%b:%d" % (self._incarnation, client)
+        return b"%b%d" % (self._mark_prefix, client)
 
     def turn_on(self, tracker: Tracker, prefixes: Iterable[bytes]) -> None:
         """Enables tracking for a client, replacing its previous tracker if it has one."""
@@ -185,8 +195,25 @@ class Tracking:
         """Tracks `keys`, which the client is about to read."""
         client = tracker.connection.session.id
         self._fully_invalidated.discard(client)  # HELLO or SUBSCRIBE may have sent that invalidation ahead of this read
-        if tracker.skips or tracker.bcast:
-            return
+        if not (tracker.skips or tracker.bcast):
+            self._track(tracker, keys)
+
+    def expect_script_reads(self, tracker: Tracker) -> None:
+        """Prepares for a script of the client, which may read any key of any shard."""
+        if not (tracker.skips or tracker.bcast):
+            tracker.caches_scripts = True
+            tracker.holds.update(range(len(self._tables)))
+
+    def remember_script_read(self, mark: bytes, keys: list[bytes]) -> None:
+        """Tracks `keys`, which a script of the client with `mark` has read."""
+        client = mark.removeprefix(self._mark_prefix).removesuffix(READ_ONLY_SUFFIX)
+        tracker = self.trackers.get(int(client)) if client.isdigit() else None
+        if tracker is not None and tracker.caches_scripts:
+            tracker.script_reads.update(keys)
+            self._track(tracker, keys)
+
+    def _track(self, tracker: Tracker, keys: Iterable[bytes]) -> None:
+        client = tracker.connection.session.id
         for key in keys:
             shard = self._shard_of_slot[slot_of(key)]
             table = self._tables[shard]
@@ -246,8 +273,14 @@ class Tracking:
             is_own = tracker.noloop and tracker.mark == mark
             if is_own or (tracker.redirect and self._placement.reading(tracker.connection, {key})):
                 self._track_again(shard, key, client)
-            if not (is_own or self._place(tracker, key)):
+            if is_own:
+                continue
+            if not self._place(tracker, key) or (key in tracker.script_reads and self._awaits_script(tracker)):
                 self._invalidate(client, [key])
+            tracker.script_reads.discard(key)
+
+    def _awaits_script(self, tracker: Tracker) -> bool:
+        return tracker.caches_scripts and self._placement.has_script(tracker.connection)
 
     def _track_again(self, shard: int, key: bytes, client: int) -> None:
         self._tables[shard].setdefault(key, set()).add(client)
@@ -282,11 +315,13 @@ class Tracking:
                 self._invalidate(client, None)
             tracker.fresh = False
             if tracker.redirect:  # a value may still be in flight on the client's other connection
-                tracker.holds.discard(shard)
+                if not self._awaits_script(tracker):
+                    tracker.holds.discard(shard)
                 for key in self._placement.reading(tracker.connection, keys_of[client]):
                     self._track_again(shard, key, client)
             else:
                 tracker.holds.clear()
+                tracker.script_reads.clear()
 
     # -- sending invalidations
 
@@ -318,6 +353,8 @@ class Tracking:
         tracker = self.trackers.get(client)
         if tracker is None:
             return
+        if tracker.script_reads:  # this invalidation follows all replies in flight
+            tracker.script_reads -= set(tracker.script_reads if keys is None else keys)
         connection = tracker.connection
         if tracker.redirect:
             target = self._clients.get(tracker.redirect)

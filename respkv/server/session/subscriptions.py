@@ -10,6 +10,9 @@ PATTERN: Final = 1
 SHARD_CHANNEL: Final = 2
 KINDS: Final = (CHANNEL, PATTERN, SHARD_CHANNEL)
 
+READ_ONLY_SUFFIX: Final = b"r"
+"""Ends the client mark of a read-only script, which a 0.9.0 leader may put on the next writes of other clients."""
+
 
 class Subscriptions:
     """The subscriptions of one client. `names[kind]` holds the names in the order of subscription."""
@@ -30,7 +33,8 @@ class TrackingState:
     """The CLIENT TRACKING options of one client.
 
     Attributes:
-        mark: the tag on the client's own writes, which NOLOOP uses to recognize them.
+        mark: the tag on the client's own writes, which NOLOOP uses to recognize them, and on its scripts.
+        caches_scripts: the client may have cached the reply to a script, so leaders report what its scripts read.
         redirect: the ID of the client that receives the invalidations instead, or 0.
         caching: CLIENT CACHING has made the next command an exception to OPTIN or OPTOUT.
         broken: the client that `redirect` names has disconnected.
@@ -38,6 +42,7 @@ class TrackingState:
 
     def __init__(self, mark: bytes) -> None:
         self.mark = mark
+        self.caches_scripts = False
         self.redirect = 0
         self.bcast = self.optin = self.optout = self.noloop = self.caching = self.broken = False
         self.prefixes: dict[bytes, None] = {}

@@ -41,6 +41,7 @@ that has arrived.
 | `pacer`       | delays the next round until the previous one is settled, for larger batches   |
 | `exclusive`   | executes a transaction in a round of its own, for the handover of slots       |
 | `participant` | executes, prepares and settles the rounds of one shard                        |
+| `script_reads` | reports what a participant reads for a script, for client-side caching       |
 | `messages`    | the messages between coordinator and participants                             |
 | `cuts`        | snapshots of all shards at one point in time, for `respkv export`             |
 | `stats`       | the counters for INFO and the metrics                                         |
