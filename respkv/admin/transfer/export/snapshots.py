@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -14,6 +14,8 @@ from respkv.admin.overview import NodeStatus, find_leaders, gather, own_address
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.shard.protocol.backup import SnapshotInfo
 from respkv.storage.errors import Damaged
+
+T = TypeVar("T")
 
 _CHUNK_BYTES: Final = 256 << 10
 _PIPELINED_CHUNKS: Final = 4
@@ -86,6 +88,14 @@ class CutRefused(ClientError):
     """BACKUP CUT has failed."""
 
 
+def decode_reply(reply: Any, kind: type[T]) -> T:
+    """Decodes the MessagePack reply to a BACKUP subcommand. Raises ClientError."""
+    try:
+        return msgspec.msgpack.decode(reply, type=kind)
+    except (TypeError, msgspec.DecodeError) as error:
+        raise ClientError(f"unexpected reply to BACKUP ({error}); use the tools of the node's release") from None
+
+
 class RemoteSnapshot:
     """A snapshot of the data files of `shard`, which a server keeps for the connection `node` until it closes.
 
@@ -124,7 +134,7 @@ class RemoteSnapshot:
     def describe(self) -> SnapshotInfo | None:
         """Returns the snapshot's metadata, or None if the user's ACL rules withhold it."""
         try:
-            return msgspec.msgpack.decode(self.node.call("BACKUP", "INFO"), type=SnapshotInfo)
+            return decode_reply(self.node.call("BACKUP", "INFO"), SnapshotInfo)
         except ClientError as error:
             if error.code != "NOPERM":
                 raise
