@@ -18,7 +18,7 @@ from respkv.reply_limit import check_size, size_of
 from respkv.resp.encoder import encode
 from respkv.server.auth.renaming import RenamedCommands, callable_specs, named
 from respkv.server.commands.containers import declare_help
-from respkv.server.commands.modules import MODULE_GROUPS
+from respkv.server.commands.modules import GROUP_BY_MODULE
 from respkv.server.dispatch.call import Call
 from respkv.tunables import Tunables
 
@@ -103,7 +103,7 @@ def command_list(call: Call, renamed: RenamedCommands) -> Reply:
 
 def _filter(kind: bytes, value: bytes) -> Callable[[Spec], bool]:
     if kind == b"MODULE":
-        group = MODULE_GROUPS.get(value.lower())
+        group = GROUP_BY_MODULE.get(value.lower())
         return lambda spec: spec.group == group
     if kind == b"ACLCAT":
         category = value.decode(errors="replace").lower()
