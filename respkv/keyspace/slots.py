@@ -51,8 +51,8 @@ class SlotRecord(msgspec.Struct, array_like=True, frozen=True):
         clock_ms: a lower bound for the shard's clock: the source's time at the last handover to this shard.
         attempt: the open copy attempt or, if `importing` is empty, the lowest one that may still be opened.
         importing: the slots that the open attempt stages.
-        parts: the number of parts that it has staged, or its bitwise complement if `flushed` is not empty. A leader
-            that ignores `flushed`, as release 0.2 does, then finds parts missing and refuses the attempt.
+        parts: the number of parts that it has staged, or its bitwise complement if `flushed` is not empty. That
+            stored form made leaders of 0.2.0, which ignored `flushed`, refuse the attempt.
         dropping: the slots whose keys must be deleted.
         drop_id: increases whenever slots are added to `dropping`.
         flushed: the databases whose staged keys a flush has deleted, and that the source has not purged since.
@@ -70,7 +70,7 @@ class SlotRecord(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def part_count(self) -> int:
-        """The number of staged parts. It is negative if a leader has rewritten the record without `flushed`."""
+        """The number of staged parts. It is negative if 0.2.0 has rewritten the record without `flushed`."""
         return ~self.parts if self.flushed else self.parts
 
     def with_progress(self, part_count: int, flushed: frozenset[int]) -> SlotRecord:
