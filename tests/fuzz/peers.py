@@ -199,7 +199,7 @@ def frames_after_the_handshake(rng: Random) -> None:
     stream = other.take_output() + frame(encode([hello, [PING, 0, None, GREETING]]))
     for _ in range(rng.randrange(6)):
         sent = [rng.randrange(30), 0, *(any_value(rng) for _ in range(rng.randrange(5)))]
-        content: Any = [[PING], sent, [rng.choice((PING, LEAVING, LEFT))]]
+        content: Any = [[PING, 0], sent, [rng.choice((PING, LEAVING, LEFT))]]
         payload = encode(mutate_value(rng, content) if rng.randrange(2) else content)
         if rng.randrange(4) == 0:
             payload = mutate(rng, payload)
