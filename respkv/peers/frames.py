@@ -36,7 +36,14 @@ FRAME_BYTES_MAX = 64 << 20
 FIRST_FRAME_BYTES_MAX = 4096
 MESSAGE_BYTES_MAX = 2 << 30
 
+# The kinds are those of `respkv.server.events.peer_messages`.
+_PUSH_KINDS = frozenset((50, 54, 55, 62, 65))  # messages, events, invalidations, sequence parts and term notices
+_AFTER_PUSH_KINDS = frozenset((50, 52, 63, 65))  # messages, responses, the ends of sequences and term notices
+_PUSH_LANE = -1
+
 Message = Any
+Lanes = tuple[int | None, ...]
+"""A *lane* is a group of messages that keep their order on a link: those of one shard, or those for subscribers."""
 
 
 class BadFrame(Exception):
@@ -51,8 +58,19 @@ def header(payload: bytes | memoryview, flags: int = 0) -> bytes:
     return _HEADER.pack(len(payload) | flags, crc32(payload))
 
 
-def shard_of(message: Message) -> int | None:
-    return message[1] if len(message) > 1 else None
+def _lanes(message: Message, push_kinds: frozenset[int]) -> Lanes:
+    shard = message[1] if len(message) > 1 else None
+    return (shard, _PUSH_LANE) if message[0] in push_kinds else (shard,)
+
+
+def lanes_held(message: Message) -> Lanes:
+    """Returns the lanes that a message holds up while it waits behind a large one, or is large itself."""
+    return _lanes(message, _PUSH_KINDS)
+
+
+def lanes_awaited(message: Message) -> Lanes:
+    """Returns the lanes whose earlier messages it must not overtake."""
+    return _lanes(message, _AFTER_PUSH_KINDS)
 
 
 def is_large(message: Message) -> bool:

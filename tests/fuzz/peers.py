@@ -38,6 +38,7 @@ from respkv.server.auth.users import USERS_ACK, USERS_RECORD, SharedUsers
 from respkv.server.events import peer_messages
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
+from respkv.server.events.gaps import GapDetector
 from respkv.server.events.notify import Notifier
 from respkv.server.events.pubsub import UPDATE, Messaging
 from respkv.server.events.sequences import PushSequences
@@ -420,8 +421,17 @@ class EventComponents:
             self.notifier,
             channels,
             self.tracking,
+            self.feed.invalidate_from,
         )
-        peers.add(self.peer_messages, self.messaging, self.feed, self.notifier, sequences, self.pause)
+        gaps = GapDetector(
+            [replica.handle],
+            peers.messenger,
+            self.peer_messages,
+            Channels(outbox),
+            problem=lambda: None,
+            on_term_ended=self.feed.on_term_ended,
+        )
+        peers.add(self.peer_messages, self.messaging, self.feed, self.notifier, sequences, gaps, self.pause)
 
     def _subscribe(self) -> None:
         self.notifier.update_subscription()
@@ -449,6 +459,9 @@ def event_message(rng: Random) -> list[Any]:
             [peer_messages.SEQUENCE_PART, 0, rng.randrange(2), 0, [[8, b"set", key]], [[key, mark]], False, None],
             [peer_messages.SEQUENCE_PART, 0, rng.randrange(2), 1, [], [], False, [False, b"c", key]],
             [peer_messages.DELIVER_SEQUENCE, 0, rng.randrange(2)],
+            [peer_messages.MESSAGE_NUMBERS, 0, {rng.choice(("n1", "n2", "n3")): rng.randrange(9)}],
+            [peer_messages.TERM_NOTICE, 0, *rng.choices(range(3), k=3), *rng.choices((False, True), k=2)],
+            [peer_messages.DROPPED, 0],
             [peer_messages.PAUSE, 0, 1, rng.randrange(2), bool(rng.randrange(2))],
         )
     )

@@ -2,7 +2,7 @@
 
 Raft messages can also be dropped, duplicated, reordered, or replayed however old they are (but see `end_replays`).
 
-On a *slow link*, a large response takes seconds. As on a real link, it holds back the later messages of its shard,
+On a *slow link*, a large response takes seconds. As on a real link, it holds back the later messages of its lane,
 except for Raft's.
 
 A cut is either noticed by both ends immediately (`notice`, like a connection reset) or only after a timeout, and it can
@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from respkv.peers.codec import decode, encode
-from respkv.peers.frames import is_large, shard_of
+from respkv.peers.frames import is_large, lanes_awaited, lanes_held
 from respkv.peers.link import URGENT_KIND_MAX
 from respkv.peers.messages import CONTROL_KINDS
 from respkv.raft.messages import DISMISSAL
@@ -94,7 +94,7 @@ class Network:
         self.up: dict[tuple[str, str], int] = {}  # the link's number, stored for both directions
         self.holds: list[Hold] = []
         self.slow: dict[tuple[str, str], float] = {}  # (from, to): the seconds that a large response takes
-        self._backlogs: dict[tuple[str, int, int | None], float] = {}  # by receiver, link and shard: when it ends
+        self._backlogs: dict[tuple[str, int, int | None], float] = {}  # by receiver, link and lane: when it ends
         self._links = 0
         self._healed_at = float("-inf")
         self.uneven_until = float("-inf")
@@ -150,12 +150,13 @@ class Network:
                         history[index] = b""  # a removal would change the seed's later choices
 
     def _after_backlog(self, target: str, link: int, message: Any, earliest: float, slow_s: float) -> float:
-        """Returns when a message arrives that cannot overtake the large responses of its shard."""
-        backlog = target, link, shard_of(message)
-        arrival = max(earliest, self._backlogs.get(backlog, 0.0))
+        """Returns when a message arrives that cannot overtake the delayed messages of its lanes."""
+        arrival = max(earliest, *(self._backlogs.get((target, link, lane), 0.0) for lane in lanes_awaited(message)))
         if slow_s and _is_large_response(message):
             self._world.event_log.counts["large response on a slow link"] += 1
-            arrival = self._backlogs[backlog] = arrival + slow_s
+            arrival += slow_s
+        for lane in lanes_held(message) if arrival > earliest else ():
+            self._backlogs[target, link, lane] = max(arrival, self._backlogs.get((target, link, lane), 0.0))
         return arrival
 
     def has_backlog(self, one: str, other: str) -> bool:

@@ -163,6 +163,7 @@ MESSAGE_TASKS = ("writer", "writer", "subscriber", "subscriber", "poller")
 CACHE_TASKS = ("caching writer", "caching reader")
 QUEUE_TASKS = ("worker", "worker")
 EFFECT_TASKS = ("publisher", "publisher", "caching subscriber")
+DELIVERY_TASKS = ("announcer", "announcer", "listener", "listener", "listener")
 NOTIFICATIONS = {"notify_keyspace_events": "E$"}  # the options that a "notified subscriber" needs
 
 LARGE_VALUES: dict[str, Any] = {
@@ -646,9 +647,10 @@ def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
     if not (parameters.requests or parameters.cross_shard or parameters.keeps_link_cut):
         parameters = replace(parameters, shards=rng.choice((1, 2, 3, 3)))
     notifies = has(seed, "notifications")
+    tasks = MESSAGE_TASKS + CACHE_TASKS + QUEUE_TASKS + EFFECT_TASKS + ("notified subscriber",) * notifies
     return replace(
         parameters,
-        tasks=MESSAGE_TASKS + CACHE_TASKS + QUEUE_TASKS + EFFECT_TASKS + ("notified subscriber",) * notifies,
+        tasks=tasks + DELIVERY_TASKS,
         task_think_s=rng.choice((0.3, 0.6) if parameters.requests else (0.05, 0.15)),
         options={"ordered_pipelines": has(seed, "ordered pipelines")} | (NOTIFICATIONS if notifies else {}),
         clients=2,

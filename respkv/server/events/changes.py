@@ -23,7 +23,7 @@ before any later change. If the report is lost, changes may have been missed too
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from respkv.cluster.map import ClusterMap
@@ -192,6 +192,22 @@ class Feed(Service):
     def _drop_source(self, shard: int) -> None:
         self._sources[shard], self._silent_since[shard] = None, self._now()
         self._tracking.invalidate_shard(shard)
+
+    @property
+    def senders(self) -> set[str]:
+        """The nodes from which this node has last received changes."""
+        return {source[0] for source in self._sources if source is not None}
+
+    def invalidate_from(self, nodes: Collection[str]) -> None:
+        """Invalidates the shards whose changes may be in flight from `nodes`."""
+        for shard, source in enumerate(self._sources) if self.caches else ():
+            if source is None or source[0] in nodes:
+                self._tracking.invalidate_shard(shard)
+
+    def on_term_ended(self, shard: int, peer: str) -> None:
+        """Invalidates a shard that `peer` has stopped leading, so that no message overtakes the next one's changes."""
+        if shard < len(self._sources) and (source := self._sources[shard]) is not None and source[0] == peer:
+            self._drop_source(shard)
 
     def drop_former_leaders(self) -> None:
         """Invalidates the shards whose local replica has seen a new term. Call it before replies are written.

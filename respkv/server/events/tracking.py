@@ -28,11 +28,11 @@ from respkv.keyspace.system import client_key
 from respkv.reply import Push
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
+from respkv.server.events.channels import INVALIDATION_CHANNEL
 from respkv.server.events.invalidation_order import Placement, count_ready
 from respkv.server.events.outbox import Outbox
 from respkv.server.session.subscriptions import READ_ONLY_SUFFIX, TrackingState
 
-_CHANNEL: Final = b"__redis__:invalidate"
 _EVICTION_BATCH: Final = 100  # tracked keys evicted per call, at most
 _CLEANUP_BATCH: Final = 2000  # items of departed clients removed per tick, besides as many as were added
 
@@ -369,5 +369,5 @@ class Tracking:
         if session.protocol == 3:
             self._outbox.push(connection, encode(Push([b"invalidate", keys]), 3))
         elif tracker.redirect and session.subscriptions is not None:
-            items = [b"message", _CHANNEL, keys]
+            items = [b"message", INVALIDATION_CHANNEL, keys]
             self._outbox.push(connection, encode(Push(items), 2))

@@ -35,6 +35,12 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     metrics.register("keyspace_misses_total", "Key lookups that missed.", lambda: sources.lookups[1], kind="counter")
     metrics.register("connections_total", "Connections accepted.", lambda: stats.connections, kind="counter")
     metrics.register("connected_clients", "Open client connections.", lambda: len(sources.clients))
+    metrics.register(
+        "pubsub_gap_disconnections_total",
+        "Subscribers that were disconnected because they may have missed a message.",
+        lambda: sources.channels.disconnected,
+        kind="counter",
+    )
     metrics.register("peers_connected", "Connected peers.", lambda: len(sources.peers.links))
     metrics.register("journal_bytes", "Size of the journal's files.", lambda: sources.journal.file_bytes)
     register_resource_metrics(metrics, sources)

@@ -259,6 +259,7 @@ def stats(sources: MetricSources) -> Fields:
         "pubsub_channels": sources.channels.active_count(CHANNEL),
         "pubsub_patterns": sources.channels.active_count(PATTERN),
         "pubsubshard_channels": sources.channels.active_count(SHARD_CHANNEL),
+        "pubsub_gap_disconnections": sources.channels.disconnected,
         "latest_fork_usec": 0,
         "total_forks": 0,
         "migrate_cached_sockets": 0,

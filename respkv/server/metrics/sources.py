@@ -92,7 +92,7 @@ class MetricSources:
             histogram.reset()
         self.fetch_pool.latency.reset()
         self.fetch_pool.blocking_reads = 0
-        self.clients.reply_memory.evicted = 0
+        self.clients.reply_memory.evicted = self.channels.disconnected = 0
         for handle in self.handles:
             handle.expired = handle.expiry_limit_hits = 0
         for replica in self.replicas:

@@ -129,9 +129,15 @@ def test_a_message_is_sent_although_its_client_has_left(last):
 
 def test_a_message_follows_its_write_through_a_failover():
     with Sim() as sim:
-        subscriber = subscribe(sim, "c")
         sim.isolate("a")
         writer = sim.send("b", "SET key new", "PUBLISH news m")
+        retried = sim.hold(APPEND, sources="bc")
+        sim.run_until(lambda: retried.messages)
+        sim.run(0.01)
+        subscriber = sim.send("c", "SUBSCRIBE news")  # the failover has disconnected earlier ones
+        sim.run(0.01)
+        retried.release()
+        subscriber.reply()
         assert (messages(subscriber, 1), sim.call("c", "GET key")) == ([b"m"], b"new")
         assert sim.leader() != "a"
         assert writer.replies(2) == [b"OK", 1]
@@ -283,14 +289,13 @@ def test_the_reply_to_a_script_awaits_its_message_during_a_leadership_transfer(t
         assert messages(subscriber, 2) == [b"first", b"second"]
 
 
-def test_the_reply_to_a_script_awaits_its_message_during_an_election():
+def test_the_reply_to_a_script_awaits_its_message_during_a_leader_change():
     tunables = Tunables(peer_response_timeout_s=4, follow_up_timeout_s=4)  # both outlast the election
     with Sim(shards=1, tunables=tunables) as sim, subscribe(sim, "c") as subscriber:
-        slow_message = sim.hold(PUBLISH, sources="a", targets="c")
+        slow_message = sim.hold_from(PUBLISH, "a", "c")
         client = sim.send("b", ["EVAL", PUBLISH_SCRIPT, 1, "k", "first"], "PUBLISH news second")
         sim.run_until(lambda: slow_message.messages)
-        sim.hold(APPEND, sources="a")
-        sim.elect("b")
+        sim.transfer(0, "b")
         assert is_silent(client, 0.25)
         slow_message.release()
         assert messages(subscriber, 2) == [b"first", b"second"]

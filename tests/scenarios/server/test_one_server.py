@@ -94,10 +94,14 @@ def test_counts_follow_clients_links_and_restarts(sim):
     subscriber(sim, "c", "PSUBSCRIBE n*")
     sim.disconnect("a", "c")
     assert audience(sim) == 2
-    subscriber(sim, "c")
     sim.reconnect("a", "c")
     sim.run(0.1)
+    assert audience(sim) == 2  # the subscriber on c has missed a message
+    subscriber(sim, "c", "PSUBSCRIBE n*")
+    subscriber(sim, "c")
     assert audience(sim) == 4
+    sim.transfer(0, "b")
+    sim.run(0.1)
     sim.kill("a")
     sim.rejoin("a")
     sim.transfer(0, "a")

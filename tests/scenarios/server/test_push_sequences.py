@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from respkv.raft.messages import APPEND
+from respkv.server.events.channels import Channels
 from respkv.server.events.peer_messages import DELIVER_SEQUENCE, DRAIN_LINKS, PUBLISH
 from tests.scenarios.server.pushes import (
     OUTCOME,
@@ -28,6 +29,12 @@ from tests.sim.faults.capacity import Capacity, remove_limit
 from tests.sim.mutations import finds
 
 NEEDS_SPACE = {"journal_segment_bytes": 64 << 10, "value": Random(0).randbytes(80 << 10)}  # a value exceeds a segment
+
+
+@pytest.fixture
+def without_disconnects(monkeypatch):
+    """Keeps subscribers through a failover, so that they see what one that subscribes again at once would."""
+    monkeypatch.setattr(Channels, "disconnect_all", lambda _self: 0)
 
 
 @pytest.mark.parametrize(("nodes", "listener"), [(1, "a"), (3, "a"), (3, "c")])
@@ -99,6 +106,7 @@ def test_a_shards_events_keep_their_order_if_its_link_is_too_late_for_the_messag
 
 
 @pytest.mark.parametrize("victim", ["a", "b"], ids=["coordinator", "participant"])
+@pytest.mark.usefixtures("without_disconnects")
 def test_a_round_that_aborts_after_sending_its_sequence_delivers_nothing_of_it(victim):
     with Sim(shards=2, notify_keyspace_events="E$") as sim:
         (before,), (after,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
@@ -172,6 +180,7 @@ def test_a_sequence_is_kept_through_each_slow_step_and_delivered_after_the_commi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["a", "b"], ids=["coordinator", "participant"])
+@pytest.mark.usefixtures("without_disconnects")
 def test_the_parts_of_an_aborted_sequence_are_released(victim):
     with publishing_between_writes() as (sim, subscriber, transaction, _):
         drain = sim.hold(DRAIN_LINKS)
@@ -185,6 +194,7 @@ def test_the_parts_of_an_aborted_sequence_are_released(victim):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("full", ["a", "b", "c"], ids=["coordinator", "participant", "subscriber"])
+@pytest.mark.usefixtures("without_disconnects")
 def test_a_disk_that_fills_during_a_sequence_neither_repeats_nor_reorders_pushes(full):
     with publishing_between_writes(**NEEDS_SPACE) as (sim, subscriber, transaction, pushes):
         writer = sim.send("b" if full == "c" else "c", *transaction)

@@ -54,6 +54,7 @@ class Check(StrEnum):
     MESSAGE_ORDER = "order of messages"
     NOTIFICATION_ORDER = "order of notifications"
     INVALIDATION_ORDER = "order of invalidations"
+    DELIVERY = "every message or a disconnect"
     OWN_WRITE = "own write invalidated"
     CACHE = "cache is current"
     ABANDONED_POP = "abandoned pop"
@@ -105,6 +106,7 @@ _NEEDS: dict[Check, Callable[[Parameters], object]] = {
     Check.MESSAGE_ORDER: _has_task("subscriber"),
     Check.NOTIFICATION_ORDER: _has_task("notified subscriber"),
     Check.INVALIDATION_ORDER: _has_task("caching subscriber"),
+    Check.DELIVERY: _has_task("listener"),
     Check.OWN_WRITE: _has_task("caching writer"),
     Check.CACHE: _has_task("caching reader"),
     Check.ABANDONED_POP: _has_task("worker"),

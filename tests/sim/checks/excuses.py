@@ -25,7 +25,7 @@ The excuses, and the causes that they require:
 - Notification or invalidation out of order with a message: an interruption of the publisher's node, the subscriber's or
   a leader, or the request timed out during any fault or leader change there.
 - Notifications out of log order: either kind of change, or the earlier one is a lost push.
-- Lost push: a closed or cut link of those nodes, or either kind of change.
+- Disconnected subscriber: a fault other than the operator's changes, within twice `FAULT_MARGIN_S`.
 - Slow reply, after which a cache is unchecked: the reply reached its timeout during any fault.
 - Late full invalidation, by one reply: an interruption.
 - Corruption error: meanwhile, some leader met data of which every other voter's copy was damaged, behind the log, or

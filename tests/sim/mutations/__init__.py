@@ -26,6 +26,7 @@ from tests.sim.mutations import (  # noqa: F401 - they register bugs
     direct_calls,
     forwarding,
     full_disk,
+    gaps,
     gate,
     journal,
     leadership,

@@ -144,7 +144,7 @@ def sequence_released_early(replace: Replace) -> None:
 
 @mutation("a peer's message does not wait for the invalidations from other leaders", seed=1, **_INVALIDATED)
 def message_overtakes_invalidation(replace: Replace) -> None:
-    replace(Messaging, "_when_drained", lambda _self, _sender, call: call())
+    replace(Messaging, "when_drained", lambda _self, _sender, call: call())
 
 
 @mutation("a peer's message does not wait for the notifications from other leaders", seed=4, **_NOTIFIED)

@@ -57,7 +57,7 @@ def outcome_of(reply: Any) -> Outcome:
 
 
 def _is_push(message: Any) -> bool:
-    return isinstance(message, list) and message[:1] in ([b"message"], [b"invalidate"])
+    return isinstance(message, list) and message[:1] in ([b"message"], [b"pmessage"], [b"smessage"], [b"invalidate"])
 
 
 def key_in(world: World, slot: int, name: str) -> bytes:

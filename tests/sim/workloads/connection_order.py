@@ -12,6 +12,7 @@ from tests.sim.checks.linearizable import Operation
 from tests.sim.sockets import SimWire, Socket
 from tests.sim.workloads.client_caches import CachedKeys, CachingReader, CachingWriter
 from tests.sim.workloads.client_tasks import Command, outcome_of, words
+from tests.sim.workloads.deliveries import Announcer, Deliveries, Listener
 from tests.sim.workloads.effect_order import CachingSubscriber, NotifiedSubscriber, Pipeline, Publisher
 from tests.sim.workloads.job_queues import JobQueue, Worker
 from tests.sim.workloads.message_order import Poller, Read, Session, Subscriber, Writer
@@ -31,6 +32,7 @@ class OrderWorkload:
         self._sessions: list[Session] = []
         self._queues: list[JobQueue] = []
         self._pipelines: list[Pipeline] = []
+        self._deliveries = Deliveries(world)
         self._slow = SlowRequests()
         self._slow.watch_drops(world)
         self._slow.watch_merges(world)
@@ -44,6 +46,8 @@ class OrderWorkload:
             "publisher": (Publisher, self._pipelines),
             "notified subscriber": (NotifiedSubscriber, self._pipelines),
             "caching subscriber": (CachingSubscriber, self._pipelines),
+            "announcer": (Announcer, self._deliveries),
+            "listener": (Listener, self._deliveries),
             "worker": (Worker, self._queues),
             "slow sender": (SlowSender, self._slow),
         }
@@ -64,6 +68,7 @@ class OrderWorkload:
                 check = Check.NOTIFICATION_ORDER if inbox.effect == "notification" else Check.INVALIDATION_ORDER
                 checks[check] += bool(inbox.pushes)
             yield from pipeline.violations(self._world.excuses)
+        yield from self._deliveries.violations()
         sessions = [session for session in self._sessions if session.requests]
         values = self._read([words("GET", key) for session in sessions for key in session.keys])
         for session in sessions:

@@ -111,14 +111,14 @@ class Pipeline:
                     yield f"the push for {later} has overtaken that for {earlier}"
 
     def _losses(self, inbox: Inbox, excuses: Excuses) -> Iterator[str]:
-        nodes = {inbox.subscription.node, *self.senders}
         for action in self.actions:
             is_owed = action.outcome == "applied" and (action.is_message or action in inbox.expected)
             if is_owed and action not in inbox.pushes:
                 causes, margin_s = action.delays
                 due_at = excuses.recovered_at(self.last_reply_at + DELIVERY_S, causes, margin_s)
-                has_waited = due_at <= inbox.subscription.idle_at
-                if has_waited and not excuses.grant_during("lost push", LOSS, self.sent_at - margin_s, due_at, *nodes):
+                if excuses.overlaps(LOSS, self.sent_at - margin_s, due_at):  # the disconnect may need an election
+                    due_at = excuses.recovered_at(due_at + FAULT_MARGIN_S)
+                if due_at <= inbox.subscription.idle_at:
                     yield f"the push for {action} is lost"
 
 

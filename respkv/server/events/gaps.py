@@ -1,0 +1,202 @@
+"""Disconnects a node's subscribers when it may have missed a message, so that they reconnect and resynchronize.
+
+A *gap* is such a possible loss. The sender may be cut off or dead, so the subscribers' node must find out without it.
+
+**Published messages** go to all nodes, and each sender numbers them. The nodes exchange the highest number that they
+know of each sender. A node has a gap if it has not received that number, and the link that carried it is gone. PUBLISH
+succeeds only once a majority has the message (`respkv.server.events.pubsub`), so one of the node's peers knows of it.
+
+**A leader's messages and events** are known only to that leader. It sends a numbered `TermNotice` at the start and the
+end of its term, and on each new link. A node has a gap if a leader
+- was elected without a transfer;
+- has stepped down before it had applied all its writes, which a transfer normally waits for;
+- has led while its link was down, or its link has closed before the end of its term was announced;
+- sends events after its successor has.
+
+A node without contact with a majority or a leader can rule out no gap, so it disconnects its subscribers repeatedly.
+Caches need none of this, because they can be invalidated instead (`respkv.server.events.changes`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import structlog
+
+from respkv.cluster.map import ClusterMap
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
+from respkv.server.events.channels import Channels
+from respkv.server.events.peer_messages import Dropped, MessageNumbers, PeerMessages, TermNotice
+from respkv.shard.handle import ShardHandle
+
+log = structlog.get_logger()
+
+CUT_OFF_TICKS: Final = 10  # a node without contact disconnects its subscribers at this interval
+
+
+class GapDetector(Service):
+    """Detects this node's gaps, and tells the peers what they need to detect theirs.
+
+    `problem` returns why the node is not ready, if it is not. `on_term_ended` is called with a shard and the node
+    that no longer leads it.
+    """
+
+    messages = (MessageNumbers, TermNotice, Dropped)
+
+    def __init__(
+        self,
+        handles: Sequence[ShardHandle],
+        messenger: Messenger,
+        peer_messages: PeerMessages,
+        channels: Channels,
+        *,
+        problem: Callable[[], str | None],
+        on_term_ended: Callable[[int, str], None],
+    ) -> None:
+        self._node = messenger.node
+        self._handles = handles
+        self._messenger = messenger
+        self._peer_messages = peer_messages
+        self._channels = channels
+        self._problem = problem
+        self._on_term_ended = on_term_ended
+        self._members: set[str] = set()
+        self._owning: set[int] = set()
+        self._known: dict[str, int] = {}  # by sender, the highest number that any node has reported
+        self._received: dict[str, int] = {}  # by sender, the number up to which nothing is missing or a gap was found
+        self._linked: set[str] = set()  # the peers that have sent their numbers on their current link
+        self._reported: dict[str, int] = {}
+        self._terms: dict[tuple[str, int], int] = {}  # by node and shard, the terms that have not ended
+        self._cut_short: set[int] = set()  # the shards whose leader's link has closed during its term
+        self._failed_before: dict[int, int] = {}  # by shard: the gaps of earlier terms have been handled
+        self._delivered_term: dict[int, int] = {}  # by shard, that of the latest events
+        self._cut_off_ticks = 0
+
+    def follow(self, cluster_map: ClusterMap) -> None:
+        self._members = set(cluster_map.node_ids) - {self._node}
+        self._owning = {shard.id for shard in cluster_map.topology.owning_shards}
+
+    def _on_gap(self, reason: str) -> None:
+        if count := self._channels.disconnect_all():
+            log.warning("subscribers_disconnected", clients=count, reason=reason)
+
+    # -- as a sender
+
+    def on_role_change(self, shard: int) -> None:
+        """Announces that this node has started or stopped leading `shard`."""
+        handle = self._handles[shard]
+        group, machine = handle.group, handle.state.writer
+        assert group is not None
+        if group.leader:
+            is_first = not group.log[-1][2]
+            has_gap = not is_first and group.elections.transferred_by is None
+            term = self._terms[self._node, shard] = group.term
+        else:
+            has_gap = group.applied < group.log.last_index or (machine is not None and machine.locks.are_held)
+            term = self._terms.pop((self._node, shard))
+        notice = TermNotice(0, self._peer_messages.next_number(), shard, term, group.leader, has_gap)
+        self._peer_messages.notify_all(notice)
+        if group.is_replicated:  # otherwise only an earlier process has failed, whose clients are gone
+            asyncio.get_running_loop().call_soon(self._check_notice, notice)  # a disconnect must not reenter Raft
+
+    def _numbers(self) -> dict[str, int]:
+        return self._known | {self._node: self._peer_messages.number}
+
+    def link_up(self, peer: str) -> None:
+        self._messenger.send(peer, MessageNumbers(0, self._numbers()))
+        for (node, shard), term in self._terms.items():
+            if node == self._node and self._handles[shard].leads:
+                self._messenger.send(peer, TermNotice(0, 0, shard, term, leads=True, has_gap=True))
+
+    # -- as a subscriber's node
+
+    def on_message(self, peer: str, number: int) -> None:
+        """Notes a numbered message."""
+        if peer in self._linked:
+            self._received[peer] = max(number, self._received.get(peer, 0))
+            self._known[peer] = max(number, self._known.get(peer, 0))
+
+    def on_events(self, peer: str, shard: int) -> None:
+        """Checks that the keyspace events which `peer` has sent are in log order. Call it before delivering them."""
+        term = self._terms.get((peer, shard), 0)
+        if term >= self._delivered_term.get(shard, 0):
+            self._delivered_term[shard] = term
+        elif term:
+            self._on_gap(f"the notifications of shard {shard} have arrived out of order from {peer}")
+
+    def receive(self, peer: str, message: MessageNumbers | TermNotice | Dropped) -> None:
+        match message:
+            case MessageNumbers():
+                self._on_numbers(peer, message.numbers)
+            case TermNotice():
+                self._on_notice(peer, message)
+            case Dropped():
+                self._on_gap(f"{peer} has dropped a message, because its link is too slow")
+
+    def _on_numbers(self, peer: str, numbers: dict[str, int]) -> None:
+        for sender, number in numbers.items():
+            self._known[sender] = max(number, self._known.get(sender, 0))
+        self._peer_messages.continue_after(self._known.get(self._node, 0))
+        self._check_number(peer, numbers.get(peer, 0))
+        self._linked.add(peer)
+
+    def _check_number(self, sender: str, number: int) -> None:
+        """Checks that the messages of `sender` up to `number`, which can no longer arrive, have done so."""
+        if number > self._received.get(sender, 0):
+            self._received[sender] = number
+            self._on_gap(f"the link to {sender} has failed")
+
+    def _on_notice(self, peer: str, notice: TermNotice) -> None:
+        if notice.number:
+            self.on_message(peer, notice.number)
+        if notice.leads:
+            self._terms[peer, notice.led_shard] = notice.term
+        else:
+            self._terms.pop((peer, notice.led_shard), None)
+            self._on_term_ended(notice.led_shard, peer)
+        self._check_notice(notice)
+
+    def _matters(self, shard: int, term: int) -> bool:
+        return shard in self._owning and term >= self._failed_before.get(shard, 0)
+
+    def _check_notice(self, notice: TermNotice) -> None:
+        shard = notice.led_shard
+        if not self._matters(shard, notice.term):
+            return
+        if notice.leads and (notice.has_gap or shard in self._cut_short):
+            self._cut_short.discard(shard)
+            self._failed_before[shard] = notice.term
+            is_failover = notice.has_gap and notice.number
+            self._on_gap(f"the {'leader' if is_failover else 'link to the leader'} of shard {shard} has failed")
+        elif notice.has_gap:
+            self._on_gap(f"the leader of shard {shard} has stepped down with unfinished writes")
+
+    def link_down(self, peer: str) -> None:
+        """A leader's gap is handled when its shard has a successor, so that a crash disconnects subscribers once."""
+        self._linked.discard(peer)
+        for shard in [shard for node, shard in self._terms if node == peer]:
+            term = self._terms.pop((peer, shard))
+            if not self._matters(shard, term):
+                continue
+            if any(each == shard and later > term for (_, each), later in self._terms.items()):
+                self._on_gap(f"the link to {peer} has failed")
+            else:
+                self._cut_short.add(shard)
+
+    def _check_contact(self) -> None:
+        # An election or a catch-up loses nothing unnoticed while all nodes can send their notices.
+        problem = None if self._members.issubset(self._messenger.peers) else self._problem()
+        self._cut_off_ticks = 0 if problem is None else self._cut_off_ticks + 1
+        if problem is not None and not self._cut_off_ticks % CUT_OFF_TICKS:
+            self._on_gap(problem)
+
+    def tick(self) -> None:
+        if (numbers := self._numbers()) != self._reported:
+            self._reported = numbers
+            self._messenger.broadcast(MessageNumbers(0, numbers))
+        for sender in self._known.keys() - self._linked - {self._node}:
+            self._check_number(sender, self._known[sender])
+        self._check_contact()
