@@ -161,6 +161,7 @@ def has(seed: int, feature: str) -> bool:
 # The client tasks of those seeds (`tests.sim.workloads.connection_order`).
 MESSAGE_TASKS = ("writer", "writer", "subscriber", "subscriber", "poller")
 CACHE_TASKS = ("caching writer", "caching reader")
+PIPELINE_TASKS = ("pipeliner", "pipeliner", "pipeliner", "pipeline listener")
 QUEUE_TASKS = ("worker", "worker")
 EFFECT_TASKS = ("publisher", "publisher", "caching subscriber")
 DELIVERY_TASKS = ("announcer", "announcer", "listener", "listener", "listener")

@@ -1,7 +1,7 @@
 """Back-pressure for one connection: the reasons why it is paused, and the commands that wait meanwhile.
 
 A pause that stops reading also sets the reason `BUSY`, which is cleared last, when reading resumes. A client that is
-`HELD` usually waits for its reply, so reading stops only once it has sent more.
+`HELD` usually waits for its reply, so reading stops only once it has sent more, or after `collect` a whole burst.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ BUSY: Final = 1 << 3
 """The client has commands waiting or too much in flight."""
 
 READ_AHEAD_COMMANDS: Final = 512
+COLLECTED_BYTES_MAX: Final = 256 << 10
 
 
 class FlowControl:
@@ -31,7 +32,15 @@ class FlowControl:
         read_ahead_bytes: the size of the input that has arrived after a blocking command that is still waiting.
     """
 
-    __slots__ = ("_is_reading", "_reads_ahead", "backlog", "read_ahead_bytes", "reasons", "transport")
+    __slots__ = (
+        "_collects_bytes",
+        "_is_reading",
+        "_reads_ahead",
+        "backlog",
+        "read_ahead_bytes",
+        "reasons",
+        "transport",
+    )
 
     def __init__(self) -> None:
         self.reasons = 0
@@ -40,6 +49,7 @@ class FlowControl:
         self.transport: asyncio.Transport | None = None
         self._is_reading = True
         self._reads_ahead = False
+        self._collects_bytes = 0
 
     def pause(self, reason: int) -> None:
         """Adds a pause reason."""
@@ -57,6 +67,8 @@ class FlowControl:
         its commands in flight complete.
         """
         self.reasons &= ~reason
+        if reason & HELD:
+            self._collects_bytes = 0
         if reason & HELD and self._reads_ahead:
             self._reads_ahead, self.read_ahead_bytes = False, 0
             if self.reasons:
@@ -74,9 +86,20 @@ class FlowControl:
         if not self._is_reading:
             self._set_reading(True)
 
+    def collect(self) -> None:
+        """Keeps reading while the client is `HELD`, so that a burst of its next commands can share a commit."""
+        if not (self._reads_ahead or self.reasons & ~(HELD | BUSY)):
+            self._collects_bytes = COLLECTED_BYTES_MAX
+            self._set_reading(True)
+
     def defer(self, commands: list[list[bytes]]) -> None:
         """Appends commands that arrived during a pause to the backlog."""
         self.backlog += commands
+        if self._collects_bytes > 0 and commands and len(self.backlog) < READ_AHEAD_COMMANDS:
+            self._collects_bytes -= sum(sum(map(len, args)) for args in commands)
+            if self._collects_bytes > 0:
+                self.reasons |= BUSY
+                return
         self.pause(BUSY)
         if self._reads_ahead:
             self.read_ahead_bytes += sum(sum(map(len, args)) for args in commands)

@@ -16,7 +16,8 @@ GETS = [f"GET {key}" for key in KEYS]
 
 @pytest.fixture
 def sim() -> Iterator[Sim]:
-    with Sim(nodes=1, shards=3, follow_clients=False) as sim:  # leader placement would reset the counts
+    # Leader placement would reset the counts, and a merged pipeline also counts for its coordinator.
+    with Sim(nodes=1, shards=3, follow_clients=False, ordered_pipelines=False) as sim:
         yield sim
 
 

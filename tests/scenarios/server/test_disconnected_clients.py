@@ -6,12 +6,12 @@ from respkv.raft.messages import ACK
 from tests.sim.cluster import Sim
 
 SCRIPT = "EVAL return(redis.call('INCR',KEYS[1])) 1 {other}"
-ROUND = ["INCR counter", "PUBLISH news m"]
+ROUND = ["INCR counter", "PUBLISH news m", "PING"]  # PING prevents merging, so each round waits for the last
 
 
 @pytest.fixture
 def sim():
-    with Sim(shards=3, notify_keyspace_events="E$", ordered_pipelines=True) as sim:
+    with Sim(shards=3, notify_keyspace_events="E$") as sim:
         yield sim
 
 

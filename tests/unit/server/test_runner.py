@@ -132,6 +132,7 @@ class World:
         self.runner = CommandRunner(
             batched,
             Planner(batched, general, cross_shard, order, Mock(), self.timekeeper),
+            Mock(**{"may_gain.return_value": False}),
             general,
             Mock(),
             self.writer,

@@ -1,0 +1,265 @@
+"""Decides which of a burst's commands form a merged pipeline (`respkv.server.dispatch.cross_shard.merged`).
+
+Without merging, a command waits for its connection's earlier ones at each change of shard, behind each script, and
+behind each message that its keyspace events could overtake. The next commands are merged if that saves commits:
+
+| they have                                                    | merged are                      |
+| ------------------------------------------------------------ | ------------------------------- |
+| a script or a write that takes a round anyway                | all of them, in a round         |
+| more than `WAITS_MAX` changes of shard                       | all of them, in a round         |
+| on their first shard, a script or a write behind a message   | those, on that shard            |
+
+A command that would be refused ends the merged pipeline, and the general route then produces the error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import takewhile
+from typing import Final
+
+from respkv.commands.core.table import COMMANDS, Spec, resolve, spec_keys
+from respkv.commands.keys.sort import indirect_key_option
+from respkv.commands.waiting import wait_of
+from respkv.config.live import Live
+from respkv.keyspace.system import check_keys
+from respkv.peers.link import Link
+from respkv.reply import QUEUED, RespError
+from respkv.resp.encoder import OK, encode
+from respkv.server.auth.renaming import Renamed, original
+from respkv.server.clients.batches import PipelineBatch
+from respkv.server.clients.connection import Connection
+from respkv.server.clients.slow_path import MISS_EVENTS, MONITORED, MUTED, RENAMED, TIMED
+from respkv.server.dispatch.batched.keyed import KeyedCommand
+from respkv.server.dispatch.batched.route import BatchedRoute
+from respkv.server.dispatch.cross_shard.merged import PUBLISH, MergedPipeline, Unit
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
+from respkv.server.dispatch.handlers import Handlers
+from respkv.server.dispatch.hooks import Hooks
+from respkv.server.dispatch.order import Order
+from respkv.server.dispatch.scope import check_databases, check_sort_patterns
+from respkv.server.limits.standby import StandbyGuard
+from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.server.session.request import Request
+from respkv.server.session.session import REPLY_SKIP
+from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+from respkv.shard.state.scripts import runs_scripts
+
+WAITS_MAX: Final = 2  # a round takes as long as that many waits, and delays other clients
+_MERGED_SLOW_PATHS: Final = MONITORED | MISS_EVENTS | RENAMED | TIMED | MUTED
+_UNITS_SINCE_PROTOCOL: Final = 5  # an older leader treats only single-shard commands as units
+_MULTI: Final = COMMANDS[b"MULTI"]
+_EXEC: Final = COMMANDS[b"EXEC"]
+_QUEUED: Final = encode(QUEUED, 2)
+
+_Routed = tuple[Request, set[ShardHandle]]
+"""A command that the client may run, and the shards that it is expected to use."""
+
+
+class Merger:
+    """Merges the pipelines of all connections of a node. `links` are those to its peers."""
+
+    def __init__(
+        self,
+        *,
+        route: BatchedRoute,
+        cross_shard: CrossShardRoute,
+        order: Order,
+        hooks: Hooks,
+        handlers: Handlers,
+        timekeeper: Timekeeper,
+        config: Live,
+        renamed: Renamed,
+        standby: StandbyGuard,
+        links: Mapping[str, Link],
+    ) -> None:
+        self._route = route
+        self._cross_shard = cross_shard
+        self._router = cross_shard.router
+        self._order = order
+        self._hooks = hooks
+        self._handlers = handlers
+        self._timekeeper = timekeeper
+        self._config = config
+        self._renamed = renamed
+        self._standby = standby
+        self._links = links
+
+    def may_gain(self, connection: Connection, resolved: Sequence[KeyedCommand | None]) -> bool:
+        """Returns whether to try `merge` on a burst. With one shard, only a message makes a command wait."""
+        if self._router.only_handle is None:
+            return not connection.session.cluster_view
+        return self._order.orders_messages(connection.session) and any(
+            command is not None and command.spec is PUBLISH for command in resolved
+        )
+
+    def merge(self, batch: PipelineBatch, resolved: Sequence[KeyedCommand | None]) -> int:
+        """Submits the batch's next commands as a merged pipeline, if that saves commits and the client is idle.
+
+        Returns the index of the next command at which one may begin.
+        """
+        connection, first = batch.connection, len(batch.replies)
+        if batch.pending or connection.reply_queue:
+            return len(resolved)
+        if connection.slow_path_reasons & ~_MERGED_SLOW_PATHS or connection.session.reply_mode == REPLY_SKIP:
+            return first + 1
+        candidates = list(self._compatible(self._units(batch, resolved)))
+        if len(units := self._choose(connection, candidates)) > 1:
+            self._accept(batch, units)
+            MergedPipeline(batch, units, self._cross_shard, self._order, self._handlers, self._timekeeper).start()
+        return candidates[-1].token + 1 if candidates else first + 1
+
+    # -- which commands can be merged
+
+    def _units(self, batch: PipelineBatch, resolved: Sequence[KeyedCommand | None]) -> Iterator[Unit]:
+        """Yields the next units, until one cannot be merged or they are large."""
+        connection, session = batch.connection, batch.connection.session
+        bytes_left = self._router.handles[0].tunables.large_value_bytes
+        block: Unit | None = None
+        for token in range(len(batch.replies), len(resolved)):
+            args = batch.commands[token]
+            bytes_left -= sum(map(len, args))
+            routed = self._routed(connection, resolved[token], args, is_queued=block is not None)
+            if routed is None or bytes_left <= 0:
+                return
+            request, shards = routed
+            if request.spec is _MULTI:
+                if block is not None or session.watched:
+                    return
+                block = Unit(token, [], set(), enclosing=[request])
+            elif request.spec is _EXEC:
+                if block is None:
+                    return
+                block.token = token
+                block.enclosing.append(request)
+                yield block
+                block = None
+            elif block is None:
+                yield Unit(token, [request], shards)
+            else:
+                block.requests.append(request)
+                block.shards |= shards
+
+    def _routed(
+        self, connection: Connection, command: KeyedCommand | None, args: list[bytes], *, is_queued: bool
+    ) -> _Routed | None:
+        """Returns None for a command that needs the general route."""
+        is_plain = command is not None and not command.is_script
+        if command is not None and is_plain and (handle := self._route.target(connection, command, args)):
+            return Request(command.spec, args), {handle}
+        session = connection.session
+        try:
+            args = original(self._renamed, args)
+            request = Request(resolve(args), args)
+            if session.tracker is not None and session.tracker.caching:  # only the general route ends that
+                return None
+            if not (session.user.everything or session.user.check(request.spec, args, session.database) is None):
+                return None
+            if request.spec.kind == "data":
+                shards = self._shards_of(connection, request, is_queued=is_queued)
+                return (request, shards) if shards else None
+        except RespError:
+            return None
+        # Only the general route places a subscriber's own messages among its replies.
+        is_message = request.spec is PUBLISH and session.subscriptions is None
+        return (request, set()) if is_message or request.spec in (_MULTI, _EXEC) else None
+
+    def _shards_of(self, connection: Connection, request: Request, *, is_queued: bool) -> set[ShardHandle]:
+        """Returns the shards of a data command, or none if it cannot be merged. Raises RespError if it is refused."""
+        spec, args, session, router = request.spec, request.args, connection.session, self._router
+        keys, is_script = spec_keys(spec, args), runs_scripts(args)
+        if not (keys or is_script) or spec.routing.uses_indexes or spec.routing.inspects_replicas:
+            return set()
+        if (spec.is_write and self._standby.is_active) or (_blocks(spec, args) and not is_queued):
+            return set()
+        if spec.routing.names_database:
+            check_databases(self._config.config, session, request)
+        check_keys(keys)
+        check_sort_patterns(session, request, session.database)
+        self._cross_shard.check_admission(spec, args)
+        if indirect_key_option(spec, args) or (is_script and not self._cross_shard.may_stay_local([hash(args[1])])):
+            return set(router.owning_handles)
+        return set(map(router.handle_of, keys)) or {router.handles[COORDINATOR_SHARD]}
+
+    def _compatible(self, units: Iterator[Unit]) -> Iterator[Unit]:
+        """Yields the leading `units` that may share a transaction. The first must not be a read that needs no wait."""
+        used: set[ShardHandle] = set()
+        has_old_peers = any(link.greeting.protocol < _UNITS_SINCE_PROTOCOL for link in self._links.values())
+        has_distant_script = False
+        for index, unit in enumerate(units):
+            has_script = unit.has_script
+            if not index and unit.is_local_read:
+                return
+            if has_old_peers and (unit.enclosing or has_script or len(unit.shards) != 1):
+                return
+            used |= unit.shards
+            if has_script and len(unit.shards) == 1:
+                has_distant_script = has_distant_script or self._is_distant(*unit.shards)
+            if has_distant_script and len(used) > 1:
+                return
+            yield unit
+
+    def _is_distant(self, handle: ShardHandle) -> bool:
+        """Whether a script that stays on this shard must not run in a round, and so on shard 0.
+
+        Each of its calls would be a round trip to another node, or it would be refused for what only shard 0 lacks.
+        """
+        coordinator = self._router.handles[COORDINATOR_SHARD]
+        return _leader_of(handle) != _leader_of(coordinator) or handle.restriction != coordinator.restriction
+
+    # -- which are worth it
+
+    def _choose(self, connection: Connection, units: list[Unit]) -> list[Unit]:
+        """Returns the leading `units` to merge."""
+        is_ordered = self._order.is_ordered(connection.session)
+        if any(len(unit.shards) > 1 and (unit.has_script or (is_ordered and unit.is_write)) for unit in units):
+            return units
+        if is_ordered and _count_waits(units) > WAITS_MAX:
+            return units
+        first = next((unit.shards for unit in units if unit.shards), set())
+        units = list(takewhile(lambda unit: len(unit.shards) <= 1 and unit.shards <= first, units))
+        if any(unit.has_script for unit in units):
+            return units
+        return units if self._order.orders_messages(connection.session) and _writes_after_message(units) else []
+
+    def _accept(self, batch: PipelineBatch, units: list[Unit]) -> None:
+        """Does for the commands what either route does before it submits them."""
+        connection, session, hooks = batch.connection, batch.connection.session, self._hooks
+        counts, has_hooks = self._timekeeper.stats.batched, connection.slow_path_reasons or session.tracker is not None
+        for unit in units:
+            if has_hooks:
+                for request in (*unit.enclosing[:1], *unit.requests, *unit.enclosing[1:]):
+                    hooks.track_keys(session, request)
+                    hooks.show(session, request.spec, request.args)
+            for request in unit.enclosing or unit.requests:  # queued commands count once they have run
+                counts[request.spec] += 1
+            for request in unit.requests:
+                if request.args[0] not in COMMANDS:  # shards look names up without folding case
+                    request.args[0] = request.args[0].upper()
+            batch.replies += [OK, *[_QUEUED] * len(unit.requests), b""] if unit.enclosing else [b""]
+
+
+def _blocks(spec: Spec, args: list[bytes]) -> bool:
+    return "blocking" in spec.flags and wait_of(args) is not None
+
+
+def _leader_of(handle: ShardHandle) -> str | None:
+    return None if (leader := handle.leader()) is None else leader[0]
+
+
+def _count_waits(units: list[Unit]) -> int:
+    """Returns how often unmerged `units` would wait for other shards, counting no further than needed."""
+    waits, last, is_pending = 0, set[ShardHandle](), False
+    for unit in units:
+        if unit.shards and (unit.shards != last or len(last) > 1):
+            waits, last, is_pending = waits + is_pending, unit.shards, False
+            if waits > WAITS_MAX:
+                break
+        is_pending = is_pending or not unit.is_local_read
+    return waits
+
+
+def _writes_after_message(units: list[Unit]) -> bool:
+    specs = [request.spec for unit in units for request in unit.requests]
+    return PUBLISH in specs and any(spec.is_write for spec in specs[specs.index(PUBLISH) :])

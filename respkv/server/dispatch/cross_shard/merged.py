@@ -1,0 +1,252 @@
+"""Submits consecutive commands of one connection together, so that they keep their order and share commits.
+
+Such a *merged pipeline* is one transaction, on its shard if it has only one and otherwise in a round. It consists of
+*units*: single commands, and the commands from MULTI to EXEC. Each unit gets the reply that it would get alone, and the
+connection's later commands wait for the last.
+
+| the transaction                                       | then                                                        |
+| ----------------------------------------------------- | ----------------------------------------------------------- |
+| has taken long, and commits only its first units      | the rest is submitted                                       |
+| is rolled back, because a script needs another shard  | the units before it are submitted again, and then the rest  |
+| is rolled back, because a script was killed           | the same, but that script's unit gets the error             |
+| gets CLUSTERDOWN or TIMEOUT                           | all remaining units get that error                          |
+| is refused otherwise, as for OOM or a large reply     | it is halved, until the error concerns a single unit        |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain, repeat
+from typing import Any, Final
+
+import msgspec
+
+from respkv import errors
+from respkv.commands.core.table import COMMANDS
+from respkv.reply import Reply, RespError
+from respkv.server.clients.batches import PipelineBatch
+from respkv.server.clients.flow_control import HELD
+from respkv.server.clients.slow_path import PAUSED
+from respkv.server.dispatch.call import Call, Later
+from respkv.server.dispatch.cross_shard.route import RETRY_S, CrossShardRoute
+from respkv.server.dispatch.handlers import Handlers
+from respkv.server.dispatch.multi_step import MultiStepCall, Steps
+from respkv.server.dispatch.order import Order
+from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.server.session.request import Request
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.callers import Caller, finish
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, asks_for_coordinator
+from respkv.shard.protocol.runs import sent_by
+from respkv.shard.protocol.transaction import Messages, aborted_unit, is_not_run
+
+PUBLISH: Final = COMMANDS[b"PUBLISH"]
+_FINAL_FAILURES: Final = (errors.Failure.TIMEOUT, errors.Failure.UNAVAILABLE)
+
+
+class Unit(msgspec.Struct, eq=False):
+    """A command, or those from MULTI to EXEC.
+
+    Attributes:
+        token: the index of its reply in the pipeline batch.
+        shards: those that it is expected to use.
+        enclosing: its MULTI and EXEC, if any. They are not among `requests`.
+    """
+
+    token: int
+    requests: list[Request]
+    shards: set[ShardHandle]
+    enclosing: list[Request] = []
+
+    @property
+    def has_script(self) -> bool:
+        for request in self.requests:  # noqa: SIM110 - `any` costs three times as much
+            if request.spec.routing.uses_scripts:
+                return True
+        return False
+
+    @property
+    def is_write(self) -> bool:
+        return any(request.spec.is_write for request in self.requests)
+
+    @property
+    def is_local_read(self) -> bool:
+        """Whether this node can answer it at once."""
+        is_read = all(request.spec.is_readonly for request in self.requests) and not self.has_script
+        return is_read and all(handle.serves_reads for handle in self.shards)
+
+
+class MergedPipeline:
+    """Submits `units`, which are the last commands of `batch`, until each has its reply."""
+
+    def __init__(
+        self,
+        batch: PipelineBatch,
+        units: list[Unit],
+        route: CrossShardRoute,
+        order: Order,
+        handlers: Handlers,
+        timekeeper: Timekeeper,
+    ) -> None:
+        last = (units[-1].enclosing or units[-1].requests)[-1]
+        call = Call(last.spec, last.args, batch.connection, batch, units[-1].token)
+        self._call = MultiStepCall.of(call, route.router, route.gate)
+        self._batch = batch
+        self._units = units
+        self._route = route
+        self._order = order
+        self._handlers = handlers
+        self._timekeeper = timekeeper
+        self._answered = 0
+
+    def start(self) -> None:
+        self._batch.pending += 1
+        self._batch.connection.flow.pause(HELD)
+        self._call.run(self._run(len(self._units)), self._end)
+
+    def _end(self, fault: RespError | None) -> None:
+        if fault is not None:
+            self._fail(len(self._units), fault)
+        self._batch.connection.flow.clear(HELD)
+        finish(self._batch)
+
+    def _run(self, end: int) -> Steps[None]:
+        """Answers the units before index `end`."""
+        count = count_max = end - self._answered
+        while (first := self._answered) < end:
+            units = self._in_message_order(self._units[first : min(end, first + count)])
+            result = yield from self._submit(units)
+            if type(result) is list:
+                yield from self._answer(units, result)
+                count = min(count_max, 2 * (self._answered - first))  # so that no long rest is sent over and over
+            elif errors.failure_of(result) in _FINAL_FAILURES or result == errors.dropped():
+                self._fail(len(self._units), result)
+            elif (aborted := aborted_unit(result)) is not None:
+                on_shards = [at for at, unit in enumerate(units, first) if unit.shards]
+                yield from self._recover(on_shards[aborted[0]], aborted[1])
+            elif len(units) == 1:
+                self._fail(first + 1, result)
+            else:
+                count = count_max = len(units) // 2
+
+    def _recover(self, index: int, error: RespError) -> Steps[None]:
+        """Answers the units up to the one at `index`, whose script has ended with `error` and caused a rollback."""
+        yield from self._run(index)
+        if asks_for_coordinator(error):
+            scripts = [each for each in self._units[index].requests if each.spec.routing.uses_scripts]
+            self._route.spanning_scripts.note_spanning([hash(each.args[1]) for each in scripts])
+            yield from self._run(index + 1)
+        else:
+            self._fail(index + 1, error)
+
+    def _in_message_order(self, units: list[Unit]) -> list[Unit]:
+        """Returns the leading `units` that need no other node to send a message which is not part of a write.
+
+        Such messages keep their order however slow a link is, because they all leave from this node.
+        """
+        first_message = next((at for at, unit in enumerate(units) if not unit.shards), len(units))
+        if first_message == len(units):
+            return units
+        handles = set[ShardHandle]().union(*(unit.shards for unit in units))
+        if (handles.pop() if len(handles) == 1 else self._route.router.handles[COORDINATOR_SHARD]).leads:
+            return units
+        for at in range(first_message + 1, len(units)):
+            if any(self._must_follow_messages(units[at])):
+                return units[:at]
+        return units
+
+    def _must_follow_messages(self, unit: Unit) -> Iterator[bool]:
+        """Yields for each command of `unit` whether it may cause a push that must follow the messages before it."""
+        reports_writes = self._order.orders_messages(self._call.session)
+        for request in unit.requests:
+            spec = request.spec
+            if spec is PUBLISH:  # within a transaction, a message also precedes invalidations
+                reports_writes = reports_writes or self._route.reports_writes()
+            may_publish = spec.routing.uses_scripts and self._order.may_publish(request.args)
+            yield spec.is_write and (reports_writes or may_publish)
+
+    def _submit(self, units: list[Unit]) -> Steps[Any]:
+        """Executes `units` as one transaction. Returns its replies, or an error."""
+        call, connection = self._call, self._batch.connection
+        while connection.slow_path_reasons & PAUSED or connection.is_write_blocked:
+            yield call.sleep(RETRY_S)
+        if connection.drops_commands:
+            return errors.dropped()
+        database, commands, sizes = call.session.database, list[list[bytes]](), list[int]()
+        for unit in units:
+            if own := [sent_by(database, b"", each.args) for each in unit.requests if each.spec is not PUBLISH]:
+                commands += own
+                sizes.append(len(own))
+        if not commands:
+            return []
+        has_messages = len(commands) < sum(len(unit.requests) for unit in units)
+        messages = self._messages_for_shard(units) if has_messages else None
+        return (yield from self._route.transact(call, commands, messages=messages, unit_sizes=sizes))
+
+    def _messages_for_shard(self, units: list[Unit]) -> Messages:
+        """Returns the messages that precede a command which may cause pushes. This node sends the others afterwards."""
+        messages: Messages = {}
+        waiting: list[tuple[int, list[bytes]]] = []
+        index = 0
+        for unit in units:
+            for request, must_follow in zip(unit.requests, self._must_follow_messages(unit), strict=True):
+                if request.spec is PUBLISH:
+                    waiting.append((index, request.args))
+                    continue
+                if must_follow:
+                    for before, (name, channel, message) in waiting:
+                        messages.setdefault(before, []).append((name, channel, message))
+                    waiting.clear()
+                index += 1
+        return messages
+
+    def _answer(self, units: list[Unit], result: list[Reply]) -> Steps[None]:
+        """Answers those of `units` that have run, after sending the messages that the shard has not."""
+        count = sum(request.spec is not PUBLISH for unit in units for request in unit.requests)
+        executed = list(_by_unit(units, iter(result[:count]), iter(result[count:])))
+        if unsent := [
+            (replies, at, request.args)
+            for unit, replies in executed
+            for at, request in enumerate(unit.requests)
+            if request.spec is PUBLISH and replies[at] is None
+        ]:
+            counts = yield self._call.gather([(self._publish, args) for _, _, args in unsent])
+            for (replies, at, _), subscribers in zip(unsent, counts, strict=True):
+                replies[at] = subscribers
+        for unit, replies in executed:
+            self._answered += 1
+            if unit.enclosing:
+                self._count_queued(unit, replies)
+                self._batch.put(unit.token, replies, is_read=not unit.is_write)
+            else:
+                self._batch.put(unit.token, replies[0])
+
+    def _publish(self, caller: Caller, token: int, args: list[bytes]) -> None:
+        count = self._handlers.run(Call(PUBLISH, args, self._batch.connection, caller, token, in_transaction=True))
+        if not isinstance(count, Later):
+            caller.put(token, count)
+
+    def _count_queued(self, unit: Unit, replies: list[Reply]) -> None:
+        for request, reply in zip(unit.requests, replies, strict=True):
+            self._timekeeper.stats.by_command[request.spec].calls += 1
+            if type(reply) is RespError:
+                self._timekeeper.failed(request.args, reply)
+
+    def _fail(self, end: int, error: RespError) -> None:
+        """Answers the remaining units before index `end` with `error`."""
+        for unit in self._units[self._answered : end]:
+            is_exec_refused = unit.enclosing and errors.is_admission_error(error)
+            self._batch.put(unit.token, errors.exec_abort_because(error) if is_exec_refused else error)
+            self._answered += 1
+
+
+def _by_unit(
+    units: list[Unit], replies: Iterator[Reply], counts: Iterator[Reply]
+) -> Iterator[tuple[Unit, list[Reply]]]:
+    """Yields each unit that has run, with its replies. That to a message is None unless the shard has sent it."""
+    counts = chain(counts, repeat(None))
+    for unit in units:
+        own = [next(counts if request.spec is PUBLISH else replies) for request in unit.requests]
+        if any(map(is_not_run, own)):
+            return
+        yield unit, own

@@ -1,0 +1,86 @@
+"""Executes the units of a merged pipeline (`respkv.server.dispatch.cross_shard.merged`) as if they had come singly.
+
+Blocked clients are served between them, and each is timed for the slow log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import islice, repeat
+from typing import TypeVar
+
+from respkv.keyspace.db import Db
+from respkv.scripting import Ended
+from respkv.shard.protocol.transaction import Transaction, aborted_at, exec_args
+from respkv.shard.state.script_calls import ScriptAborted
+from respkv.system.clock import Clock
+
+T = TypeVar("T")
+
+
+class UnitRunner:
+    """Runs merged pipelines in `db`.
+
+    `serve` serves the blocked clients whose keys have received data. `on_slow` gets each command or transaction that
+    has taken at least `slow_s()`, and its duration.
+    """
+
+    def __init__(
+        self,
+        db: Db,
+        clock: Clock,
+        slow_s: Callable[[], float],
+        serve: Callable[[], None],
+        on_slow: Callable[[list[bytes], float], None],
+    ) -> None:
+        self._db = db
+        self._slow_s = slow_s
+        self._now = clock.now
+        self._serve = serve
+        self._on_slow = on_slow
+
+    def run(
+        self,
+        transaction: Transaction,
+        commands: Iterable[list[bytes]],
+        execute: Callable[[Iterable[list[bytes]]], list[T]],
+        delegate: Callable[[list[bytes]], T | None] = lambda _command: None,
+    ) -> list[T]:
+        """Returns a result for each command of `transaction` that has run. After `slow_run_s`, no further unit does.
+
+        Args:
+            commands: yields those commands.
+            execute: executes a unit, and returns a result for each command.
+            delegate: may pass a unit of one command to another shard, which then times it, and return its result.
+        """
+        db, remaining, results = self._db, iter(commands), list[T]()
+        after = self._worked_until()
+        until = after + db.tunables.slow_run_s
+        if db.observer is not None:  # each command has its own NOLOOP mark, which a blocked client's must not inherit
+            db.observer.writer = b""
+        self._serve_blocked()  # the coordinator asks for that with an empty pipeline
+        for index, size in enumerate(transaction.unit_sizes or repeat(1, len(transaction.commands))):
+            unit: Iterable[list[bytes]] = [next(remaining)] if size == 1 else islice(remaining, size)
+            if isinstance(unit, list) and (delegated := delegate(unit[0])) is not None:
+                results.append(delegated)
+                continue
+            try:
+                results += execute(unit)
+            except ScriptAborted as aborted:
+                raise Ended(aborted_at(index, aborted.reply)) from None
+            self._serve_blocked()
+            before, after = after, self._worked_until()
+            if after - before >= self._slow_s():
+                own = transaction.commands[len(results) - size : len(results)]
+                self._on_slow(own[0] if size == 1 else exec_args([], own), after - before)
+            if after > until and transaction.unit_sizes:
+                break
+        return results
+
+    def _serve_blocked(self) -> None:
+        if self._db.ready and self._db.batch is not None:
+            self._serve()
+
+    def _worked_until(self) -> float:
+        """Returns the time on a clock that stops while the execution waits for the log."""
+        return self._now() - (0.0 if self._db.batch is None else self._db.changes.log_wait_s)
