@@ -199,6 +199,7 @@ def test_a_node_without_a_majority_acknowledges_no_message():
         sim.isolate("b")
         assert sim.send("b", "PUBLISH news 1").outcome() == "TIMEOUT"
         assert sim.send("b", "PUBLISH news 2").outcome() == "CLUSTERDOWN"
+        assert sim.send("b", "SET key 1", "PUBLISH news 3").outcomes() == ["CLUSTERDOWN"] * 2
 
 
 def test_publish_waits_for_a_majority_that_is_only_slow():

@@ -198,5 +198,6 @@ class Listener(ClientTask):
                 each.known_at = self.world.now
 
     def on_push(self, message: list[Any]) -> None:
-        self._subscription.pushes.append(message[-1])
+        if CHANNEL in message[-1]:  # not the notification of another workload's key
+            self._subscription.pushes.append(message[-1])
         self._subscription.open_until = self.world.now
