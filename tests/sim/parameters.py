@@ -647,13 +647,13 @@ def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
     rng = random.Random(f"order {seed}")
     if not (parameters.requests or parameters.cross_shard or parameters.keeps_link_cut):
         parameters = replace(parameters, shards=rng.choice((1, 2, 3, 3)))
-    notifies = has(seed, "notifications")
+    notifies, is_ordered = has(seed, "notifications"), has(seed, "ordered pipelines")
     tasks = MESSAGE_TASKS + CACHE_TASKS + QUEUE_TASKS + EFFECT_TASKS + ("notified subscriber",) * notifies
     return replace(
         parameters,
-        tasks=tasks + DELIVERY_TASKS,
+        tasks=tasks + DELIVERY_TASKS + PIPELINE_TASKS * is_ordered,
         task_think_s=rng.choice((0.3, 0.6) if parameters.requests else (0.05, 0.15)),
-        options={"ordered_pipelines": has(seed, "ordered pipelines")} | (NOTIFICATIONS if notifies else {}),
+        options={"ordered_pipelines": is_ordered} | (NOTIFICATIONS if notifies else {}),
         clients=2,
         think_s=max(parameters.think_s, 0.05),
         kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),

@@ -52,6 +52,7 @@ class Check(StrEnum):
     CONSERVATION = "money is conserved"
     DIRECT_CALLS = "direct calls"
     MESSAGE_ORDER = "order of messages"
+    PIPELINE_ORDER = "order of pipelines"
     NOTIFICATION_ORDER = "order of notifications"
     INVALIDATION_ORDER = "order of invalidations"
     DELIVERY = "every message or a disconnect"
@@ -104,6 +105,7 @@ _NEEDS: dict[Check, Callable[[Parameters], object]] = {
     Check.CONSERVATION: _has_kind("bank"),
     Check.DIRECT_CALLS: lambda each: each.gathers_leaders and "bank" in each.kinds,
     Check.MESSAGE_ORDER: _has_task("subscriber"),
+    Check.PIPELINE_ORDER: _has_task("pipeliner"),
     Check.NOTIFICATION_ORDER: _has_task("notified subscriber"),
     Check.INVALIDATION_ORDER: _has_task("caching subscriber"),
     Check.DELIVERY: _has_task("listener"),

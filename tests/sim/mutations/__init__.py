@@ -34,6 +34,7 @@ from tests.sim.mutations import (  # noqa: F401 - they register bugs
     migration,
     order,
     overload,
+    pipelines,
     repair,
     search,
     spool,

@@ -16,6 +16,7 @@ from tests.sim.workloads.deliveries import Announcer, Deliveries, Listener
 from tests.sim.workloads.effect_order import CachingSubscriber, NotifiedSubscriber, Pipeline, Publisher
 from tests.sim.workloads.job_queues import JobQueue, Worker
 from tests.sim.workloads.message_order import Poller, Read, Session, Subscriber, Writer
+from tests.sim.workloads.pipelines import PipelineHistory, PipelineListener, Pipeliner
 from tests.sim.workloads.slow_senders import SlowRequests, SlowSender
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ class OrderWorkload:
         self._deliveries = Deliveries(world)
         self._slow = SlowRequests()
         self._slow.watch_drops(world)
-        self._slow.watch_merges(world)
+        self._history = PipelineHistory(world)
         cached = CachedKeys()
         kinds = {
             "writer": (Writer, self._sessions),
@@ -48,6 +49,8 @@ class OrderWorkload:
             "caching subscriber": (CachingSubscriber, self._pipelines),
             "announcer": (Announcer, self._deliveries),
             "listener": (Listener, self._deliveries),
+            "pipeliner": (Pipeliner, self._history),
+            "pipeline listener": (PipelineListener, self._history),
             "worker": (Worker, self._queues),
             "slow sender": (SlowSender, self._slow),
         }
@@ -83,6 +86,10 @@ class OrderWorkload:
         ]
         for at, queue in enumerate(self._queues):
             yield from queue.violations(reads[2 * at : 2 * at + 2])
+        if logs := self._history.logs:
+            checks[Check.PIPELINE_ORDER] += len(self._history.requests)
+            values = self._read([words("GET", log) for log in logs])
+            yield from self._history.violations(dict(zip(logs, values, strict=True)))
         if histories := self._slow.histories:
             values = self._read([command for history in histories for command in history.reads])
             for history in histories:
