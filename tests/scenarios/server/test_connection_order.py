@@ -72,10 +72,10 @@ def test_the_messages_of_scripts_and_transactions_keep_their_place(nodes):
 @pytest.mark.parametrize(
     ("events", "is_ordered", "waits"), [("Ex", True, False), ("E$", True, True), ("E$", False, False)]
 )
-def test_a_write_waits_for_an_earlier_message_only_if_it_is_reported_and_ordered(events, is_ordered, waits):
-    with Sim(nodes=1, notify_keyspace_events=events, ordered_pipelines=is_ordered) as sim:
+def test_a_forwarded_write_waits_for_an_earlier_message_only_if_it_is_reported_and_ordered(events, is_ordered, waits):
+    with Sim(notify_keyspace_events=events, ordered_pipelines=is_ordered) as sim:
         before = sim.handle("a").group.applied
-        sim.connect("a").pipeline(*["SET key 1", "PUBLISH news 1"] * 20)
+        sim.connect("b").pipeline(*["SET key 1", "PUBLISH news 1"] * 20)
         assert (sim.handle("a").group.applied - before >= 20) == waits
 
 
