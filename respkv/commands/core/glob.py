@@ -18,10 +18,11 @@ slow for it.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache, lru_cache
+from itertools import chain, groupby
 from operator import getitem, itemgetter
-from typing import Final, Protocol, cast
+from typing import Final, Protocol
 
 Matcher = Callable[[bytes], bool]
 _Class = bytes
@@ -57,21 +58,27 @@ def matcher(pattern: bytes, ignore_case: bool = False) -> Matcher:
 
 def key_matcher(pattern: bytes) -> Matcher:
     """The matcher of KEYS and SCAN, for which a single `*` also matches the empty key."""
+    return _everything if pattern == b"*" else matcher(pattern)
+
+
+def matching_keys(pattern: bytes, parts: Iterable[Collection[bytes]]) -> list[bytes]:
+    """Returns the keys of `parts` that match. One search skips a whole part that lacks the longest literal."""
+    keys = chain.from_iterable(parts)
     if pattern == b"*":
-        return _everything
-    return _whole_regex(pattern) if len(pattern) <= _SHORT_PATTERN_BYTES else matcher(pattern)
+        return list(keys)
+    if len(pattern) <= _SHORT_PATTERN_BYTES and (literal := _longest_literal(pattern)):
+        keys = chain.from_iterable(part for part in parts if literal in b"".join(part))
+    return list(filter(matcher(pattern), keys))
 
 
-@lru_cache(maxsize=256)
-def _whole_regex(pattern: bytes) -> Matcher:
-    """Takes longer to compile than `matcher`, but matches several times as fast. KEYS holds all shards meanwhile."""
+def _longest_literal(pattern: bytes) -> bytes:
+    """Returns the longest string that every match contains."""
     fragments: list[list[_Class]] = [[]]
     for _ in _parse(pattern, False, fragments):
         pass
-    regex, *later = (b"".join(map(_regex_of, classes)) for classes in fragments)
-    if later:  # an atomic group keeps the leftmost match of its fragment
-        regex = b"(?=.)%b%b.*%b" % (regex, b"".join(b"(?>.*?%b)" % each for each in later[:-1]), later[-1])
-    return cast("Matcher", re.compile(regex, re.DOTALL).fullmatch)
+    byte_of = _only_members()
+    runs = (run for classes in fragments for is_literal, run in groupby(classes, byte_of.__contains__) if is_literal)
+    return max((bytes(map(byte_of.__getitem__, run)) for run in runs), key=len, default=b"")
 
 
 def _everything(text: bytes) -> bool:

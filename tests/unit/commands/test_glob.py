@@ -8,7 +8,7 @@ import tracemalloc
 import pytest
 
 from respkv.commands.core import glob
-from respkv.commands.core.glob import key_matcher, matcher, matches
+from respkv.commands.core.glob import key_matcher, matcher, matches, matching_keys
 
 
 @pytest.mark.parametrize(
@@ -56,6 +56,8 @@ def test_pattern(pattern: bytes, matched: list[bytes], unmatched: list[bytes], a
 
     assert [text for text in matched if not is_match(text)] == []
     assert [text for text in unmatched if is_match(text)] == []
+    if pattern != b"*":
+        assert matching_keys(pattern, [*([text] for text in matched), unmatched]) == matched
 
 
 def test_a_single_star_means_every_key() -> None:
