@@ -159,8 +159,14 @@ class Network:
             self._backlogs[target, link, lane] = max(arrival, self._backlogs.get((target, link, lane), 0.0))
         return arrival
 
+    def stall(self, source: str, target: str, seconds: float) -> None:
+        """Delays the next messages from `source` to `target` until `seconds` from now. The link stays up."""
+        if (link := self.up.get((source, target))) is not None:
+            end = max(self._world.now + seconds, self._last_arrival.get((source, target), 0.0))
+            self._last_arrival[source, target] = self._backlogs[target, link, None] = end
+
     def has_backlog(self, one: str, other: str) -> bool:
-        """Returns whether a large response holds back messages between two nodes."""
+        """Returns whether a large response or a stall holds back messages between two nodes."""
         link = self.up.get((one, other))
         return any(number == link and end > self._world.now for (_, number, _), end in self._backlogs.items())
 

@@ -7,7 +7,8 @@ When the slot of one of its keys moves to another shard, a command is *rerouted*
 and submitted again with its original deadline, arrival time and stream IDs. If it times out meanwhile and has not
 checked all its keys yet, it is submitted again only to do that.
 
-An XREAD whose reply was lost (`respkv.shard.pipeline.logged_replies`) is submitted again in the same way.
+An XREAD whose reply was lost (`respkv.shard.pipeline.logged_replies`) is submitted again in the same way. So is a
+command that the leader has handed back (`respkv.shard.state.wait_queues`).
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.hooks import Hooks
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.blocking import HANDED_BACK
 from respkv.shard.protocol.entry import OMITTED_REPLY
 from respkv.shard.protocol.runs import command_of
 
@@ -203,7 +205,9 @@ class BlockedCall:
         return isinstance(self._final_reply, RespError) or (self._final_reply is not None and self._has_checked_keys)
 
     def _on_reply(self, reply: Reply) -> None:
-        is_lost = isinstance(reply, RespError) and reply == OMITTED_REPLY
+        is_lost = isinstance(reply, RespError) and (
+            reply == HANDED_BACK or (reply == OMITTED_REPLY and self._call.spec.is_readonly)
+        )
         if reply is not _WITHDRAWN and not is_lost:
             self._end(reply)
             return

@@ -393,7 +393,7 @@ class BlockedClients:
         if machine is None:
             return
         for name, reply in result.served:
-            encoded = encode_replies([reply], self._batcher.tunables.entry_replies_bytes_max)
+            encoded = encode_replies([reply], self._batcher.tunables.large_value_bytes)
             machine.wait_queues.note(machine.applied, name, encoded)
         for (node, number), reply in (*result.served, *result.served_readers):
             if node == self._node:

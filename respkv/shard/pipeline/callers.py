@@ -82,9 +82,6 @@ class Caller:
     def expect(self, value_bytes: int) -> None:
         """Tells the caller that a reply will hold a value of `value_bytes`, which takes time to read and transfer."""
 
-    def on_replies_unlogged(self) -> None:
-        """Called if the replies to a forwarded batch are too large for its log entry."""
-
     def postpone(self) -> None:
         """Tells the caller that its replies will take at least another second, so that it can extend its timeout."""
 

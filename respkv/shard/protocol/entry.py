@@ -4,8 +4,8 @@ An entry is a zero byte followed by the MessagePack array `[now_ms, origins, wri
 
 - `now_ms`: the timestamp that the leader gave the entry, in Unix milliseconds. Key expiry is judged by it.
 - `origins`: the forwarded requests that the entry executes, as `[node, request, replies]`. A node thus learns the
-  outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.peers.codec`, and
-  is empty if it would exceed `entry_replies_bytes_max`. An error may replace the reply to a large read
+  outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.peers.codec`, or
+  is empty if they were left out. An error may replace a large reply whose data can be read again
   (`respkv.shard.pipeline.logged_replies`). `request` is the number that `node` gave the request. If the entry completes
   a blocking command such as BLPOP, `request` is instead the negated number of the blocked client. Clients in
   XREAD are not listed.

@@ -70,6 +70,13 @@ def wrap_like(sent: list[bytes], args: list[bytes]) -> list[bytes]:
 AS_OP: Final = b"\0as"
 """`AS_OP, user, command...` wraps a script or FT command, or a transaction with one, of a restricted ACL user."""
 
+
+def without_user(args: list[bytes]) -> list[bytes]:
+    """Removes an `AS_OP` wrapper, and keeps the `BY_OP` around it."""
+    words = command_of(args)[1]
+    return wrap_like(args, words[2:]) if words[0] == AS_OP else args
+
+
 QUERY_OP: Final = b"\0query"
 """`QUERY_OP, ticket, command...` wraps a read of a search index (`respkv.shard.state.slow_queries`), or its `AS_OP`."""
 QUERY_RUNNING: Final = RespError("TRYAGAIN the query is still running")

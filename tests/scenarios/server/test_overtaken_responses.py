@@ -8,9 +8,8 @@ from respkv.shard.protocol.messages import FORWARD, FORWARDED, OUTCOME_QUERY, SE
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, release_later, subscribe, tracking
 from tests.sim.cluster import Sim
-from tests.support.replies import error
 
-UNLOGGED = bytes(DEFAULT_TUNABLES.entry_replies_bytes_max + 1)
+UNLOGGED = bytes(DEFAULT_TUNABLES.entry_reads_bytes_max + 1)  # as the reply to a read
 FAULTS = {
     "broken link": lambda sim: sim.disconnect("a", "c"),
     "new leader": lambda sim: sim.isolate("a"),
@@ -135,7 +134,7 @@ def test_an_element_whose_reply_waits_is_pushed_back_if_its_client_disconnects()
         assert sim.call("b", "LRANGE queue 0 -1") == [b"job", b"next"]
 
 
-DELAYING = {"script": ["EVAL", SET_AND_PUBLISH, 1, "k"], "large reply": "GETDEL large"}
+DELAYING = {"script": ["EVAL", SET_AND_PUBLISH, 1, "k"], "large reply": "GETEX large"}
 
 
 def share_delayed_batch(sim, cause, command):
@@ -249,19 +248,19 @@ def test_a_restarted_leader_does_not_serve_a_client_again_whose_node_has_lagged(
         expect_one_pop(sim, client)
 
 
-def test_a_client_is_told_if_its_large_element_is_lost_with_the_leader():
+def test_a_large_element_survives_a_restart_of_the_next_leader():
     with Sim(shards=1) as sim:
         client = sim.send("c", "BLPOP queue 0")
         sim.run(0.1)
         hold = sim.hold(SERVED)
-        sim.call("a", ["RPUSH", "queue", UNLOGGED, "next"])
+        sim.call("a", ["RPUSH", "queue", job := bytes(2 << 20), "next"])
         sim.run(2)
         sim.hold(FORWARD, targets="a")
         sim.restart("b")
         sim.transfer(0, "b")
         hold.messages.clear()
         sim.kill("a")
-        assert error(client.reply()).startswith("TIMEOUT")
+        assert client.reply() == [b"queue", job]
         assert sim.call("b", "LRANGE queue 0 -1") == [b"next"]
 
 

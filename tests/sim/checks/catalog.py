@@ -60,6 +60,8 @@ class Check(StrEnum):
     CACHE = "cache is current"
     ABANDONED_POP = "abandoned pop"
     DROPPED_COMMANDS = "dropped commands"
+    LATE_WRITES = "writes after a timeout"
+    POPS = "popped elements arrive"
 
 
 def _has_task(name: str) -> Callable[[Parameters], bool]:
@@ -113,6 +115,8 @@ _NEEDS: dict[Check, Callable[[Parameters], object]] = {
     Check.CACHE: _has_task("caching reader"),
     Check.ABANDONED_POP: _has_task("worker"),
     Check.DROPPED_COMMANDS: _has_task("slow sender"),
+    Check.LATE_WRITES: _has_task("overwriter"),
+    Check.POPS: _has_task("taker"),
 }
 
 

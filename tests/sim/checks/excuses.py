@@ -17,8 +17,7 @@ The excuses, and the causes that they require:
   pop, or of the push that returns that element.
 - Element sent after the disconnect: the node was paused or busy, and wrote that element to the socket.
 - Element logged as lost: any fault or leader change, and an `undelivered_element` event for that element or its pop.
-- Late write beside a merged pipeline: the write got TIMEOUT, and it or the one that has overtaken it was part of a
-  pipeline that ran as one cross-shard transaction.
+- Unknown pop: it has waited for the whole cluster timeout, or its node lacks a part of the log.
 - Message before SUBSCRIBE: a transaction or script that was sent before SUBSCRIBE was acknowledged has a late message.
 - Message out of order: the subscriber's node was silent, or the request timed out during any fault. Two plain PUBLISH
   commands are never excused.

@@ -169,6 +169,12 @@ def _slow_link(world: World, rng: random.Random) -> None:
             world.at(world.now + seconds * rng.random(), None, partial(_reset, world, *pair))
 
 
+def _stalled_link(world: World, rng: random.Random) -> None:
+    """Delays all that one node sends to a leader, mostly for longer than the cluster timeout."""
+    if pair := _leader_and_follower(world, rng):
+        world.network.stall(pair[1], pair[0], rng.uniform(0.5, 3.0))
+
+
 def _heal(world: World, rng: random.Random) -> None:
     world.network.heal()
 
@@ -270,6 +276,7 @@ _NETWORK_FAULTS: dict[str, Fault] = {
     "bridge": _bridge,
     "flaky link": _flaky_link,
     "slow link": _slow_link,
+    "stalled link": _stalled_link,
     "isolated leader": _isolated_leader,
     "leader in a minority": _leader_in_a_minority,
     "half-deaf leader": _half_deaf_leader,

@@ -29,6 +29,7 @@ from tests.sim.mutations import (  # noqa: F401 - they register bugs
     gaps,
     gate,
     journal,
+    late_writes,
     leadership,
     membership,
     migration,

@@ -15,6 +15,7 @@ from tests.sim.workloads.client_tasks import Command, outcome_of, words
 from tests.sim.workloads.deliveries import Announcer, Deliveries, Listener
 from tests.sim.workloads.effect_order import CachingSubscriber, NotifiedSubscriber, Pipeline, Publisher
 from tests.sim.workloads.job_queues import JobQueue, Worker
+from tests.sim.workloads.late_writes import Overwriter, Taker
 from tests.sim.workloads.message_order import Poller, Read, Session, Subscriber, Writer
 from tests.sim.workloads.pipelines import PipelineHistory, PipelineListener, Pipeliner
 from tests.sim.workloads.slow_senders import SlowRequests, SlowSender
@@ -53,6 +54,8 @@ class OrderWorkload:
             "pipeline listener": (PipelineListener, self._history),
             "worker": (Worker, self._queues),
             "slow sender": (SlowSender, self._slow),
+            "overwriter": (Overwriter, None),
+            "taker": (Taker, None),
         }
         self._tasks = [
             kinds[kind][0](world, f"{kind} {number}", kinds[kind][1])
@@ -94,7 +97,7 @@ class OrderWorkload:
             values = self._read([command for history in histories for command in history.reads])
             for history in histories:
                 checks[Check.DROPPED_COMMANDS] += sum(each.outcome == "dropped" for each in history.requests)
-                yield from history.violations(next(values), next(values), self._world.excuses)
+                yield from history.violations(next(values), next(values))
 
     def _read(self, commands: list[Command]) -> Iterator[Any]:
         node = self._world.nodes[self._world.leader_of(0).node]

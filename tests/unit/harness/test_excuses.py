@@ -182,18 +182,15 @@ def test_a_node_that_dies_late_may_lose_only_an_element_that_was_pending(world, 
 
 
 @pytest.mark.parametrize("key", [b"list", b"string"])
-@pytest.mark.parametrize(
-    ("outcome", "merged", "is_excused"),
-    [("unknown", b"1", True), ("unknown", b"2", True), ("unknown", b"", False), ("applied", b"2", False)],
-)
-def test_only_a_write_that_has_timed_out_may_be_late_beside_a_merged_pipeline(key, outcome, merged, is_excused):
+@pytest.mark.parametrize("outcome", ["unknown", "applied"])
+def test_no_write_may_be_late(key, outcome):
     requests = [
-        slow_senders.Request(label, key, [[b"WRITE"]], is_merged=label == merged, outcome=each)
+        slow_senders.Request(label, key, [[b"WRITE"]], outcome=each)
         for label, each in ((b"1", outcome), (b"2", "applied"))
     ]
     final = ([b"2", b"1"], None) if key == b"list" else ([], b"1")
     history = slow_senders.SlotHistory("client", b"list", b"string", requests)
-    assert any(history.violations(*final, Excuses())) != is_excused
+    assert any(history.violations(*final))
 
 
 def test_a_corruption_error_needs_a_leader_without_an_intact_copy_at_that_time(world):

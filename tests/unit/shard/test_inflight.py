@@ -35,7 +35,8 @@ class Node:
     """A node that forwards batches to `a`, the leader in `TERM`."""
 
     def __init__(self, *, follows_log=True):
-        leadership = MagicMock(follows_log=follows_log)
+        leadership = self.leadership = MagicMock(follows_log=follows_log)
+        leadership.was_transferred.return_value = False
         self.inflight = InFlightBatches(MagicMock(), leadership, send=MagicMock(), wake=MagicMock())
 
     def queue(self, *, tracks=False):
@@ -57,6 +58,7 @@ class Node:
             "large": lambda: inflight.complete_forwarded(1, TOO_LARGE),
             "query": lambda: inflight.begin_query(inflight.forwards[1]),
             "term": lambda: inflight.resolve_older(TERM + 1),
+            "transfer": lambda: self.leadership.was_transferred.configure_mock(return_value=True),
             "deadline": lambda: inflight.fail_overdue(DEADLINE),
             "gave-up": lambda: inflight.leader_gave_up(inflight.forwards[1]),
         }
@@ -84,6 +86,7 @@ class Node:
         ("snapshot term", "unknown"),
         ("large", "RESPONSE"),
         ("large term", "unknown"),
+        ("snapshot transfer term", "RESPONSE"),
         ("link", "LOG"),
         ("link term", "queued"),
         ("link snapshot", "unknown"),

@@ -8,13 +8,10 @@ from typing import Any
 
 import pytest
 
-from respkv.shard.pipeline.proposer import SERVED_BYTES_MAX, served_origins
 from respkv.shard.protocol.blocking import BLOCK_OP, UNKNOWN, WAITING, WITHDRAW_OP
 from respkv.shard.protocol.entry import encode_replies
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state import wait_queues
-from respkv.shard.state.executor import Result
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.one_leader import Leader, leading
 
 PUSH = [b"RPUSH", b"k", b"a"]
@@ -57,17 +54,7 @@ def test_old_replies_are_dropped_but_their_clients_are_not_served_again(leader: 
     for number in range(1, 101):
         leader.machine.wait_queues.note(1, ("n2", number), encoded)
     _, oldest, newest, length = run(leader, PUSH, block(1, 0), block(100, 0), [b"LLEN", b"k"])
-    assert str(oldest).startswith("TIMEOUT")
-    assert (newest, length) == (reply, 1)
-
-
-def test_an_entry_holds_a_limited_amount_of_large_replies_to_blocked_clients() -> None:
-    replies = [bytes(1_000_000)] * 30 + [b"small"]
-    result = Result(served=[(("n2", number), reply) for number, reply in enumerate(replies, 1)])
-    sizes = [len(origin.replies) for origin in served_origins(result, DEFAULT_TUNABLES)]
-    assert len(sizes) == len(replies)
-    assert SERVED_BYTES_MAX <= sum(sizes) <= SERVED_BYTES_MAX + (1 << 20)
-    assert sizes[-1] > 0
+    assert (oldest, newest, length) == (UNKNOWN, reply, 1)
 
 
 def test_a_discarded_run_leaves_the_queues_unchanged(leader: Leader) -> None:

@@ -1,0 +1,137 @@
+"""A write that got TIMEOUT never takes effect after a later, acknowledged write of its connection."""
+
+import pytest
+
+from respkv.raft.messages import ACK
+from respkv.shard.protocol.messages import FORWARD
+from tests.sim.cluster import Sim
+from tests.sim.mutations import finds
+
+SET_FIRST = "redis.call('SET',KEYS[1],ARGV[1])"
+# Each sets `key`, which is on shard 1.
+ON_ITS_SHARD = {
+    "plain": ["SET {key} {value}"],
+    "command": ["SET {key} {value} EX 1000"],
+    "transaction": ["MULTI", "SET {key} {value}", "EXEC"],
+    "script": [f"EVAL {SET_FIRST} 1 {{key}} {{value}}"],
+}
+ACROSS_SHARDS = {
+    "command": ["MSET {key} {value} {other} {value}"],
+    "transaction": ["MULTI", "SET {key} {value}", "SET {other} {value}", "EXEC"],
+    "script": [f"EVAL {SET_FIRST} 2 {{key}} {{other}} {{value}}"],
+    "pipeline": ["SET {other} {value}", "SET {key} {value}"] * 3,
+}
+
+
+class Client:
+    """A client of node c, which leads shard 2. Nodes a and b lead the shards 0 and 1."""
+
+    def __init__(self, sim):
+        self.sim, self.wire = sim, sim.connect("c")
+        (self.key,), (self.other,) = sim.keys_of_shard(1), sim.keys_of_shard(2)
+
+    def write(self, lines, value):
+        self.wire.send(*(line.format(key=self.key, other=self.other, value=value) for line in lines))
+        return [self.wire.outcome() for _ in lines][-1]
+
+
+def cluster(**options):
+    return Sim(shards=3, **{"ordered_pipelines": True, "cluster_timeout_ms": 500} | options)
+
+
+def overwrite(sim, first, second, leader, *, reconnects=False):
+    """Delays `first` on its way to `leader` until `second` has been tried."""
+    client, late = Client(sim), sim.hold_from(FORWARD, "c", leader)
+    assert client.write(first, "old") == "TIMEOUT"
+    if reconnects:
+        client.wire.socket.close()
+        client.wire = sim.connect("c")
+    assert client.write(second, "new") == "CLUSTERDOWN"
+    late.release()
+    sim.run(0.5)
+    assert sim.call("b", f"GET {client.key}") == b"old"
+    assert client.write(second, "new") in (b"OK", None, [b"OK"], [b"OK", b"OK"])
+    assert sim.call("b", f"GET {client.key}") == b"new"
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+@pytest.mark.parametrize(("single", "across"), list(zip(ON_ITS_SHARD, ACROSS_SHARDS, strict=True)))
+def test_a_late_write_overwrites_nothing_that_went_through_another_shard(single, across, reconnects):
+    with cluster() as sim:
+        overwrite(sim, ON_ITS_SHARD[single], ACROSS_SHARDS[across], "b", reconnects=reconnects)
+        overwrite(sim, ACROSS_SHARDS[across], ON_ITS_SHARD[single], "a", reconnects=reconnects)
+
+
+@finds("other_connections_not_fenced")
+def test_a_late_flush_is_not_overtaken_by_a_client_that_reconnects():
+    with cluster() as sim:
+        client, _late = Client(sim), sim.hold_from(FORWARD, "c", "a")
+        assert client.write(["FLUSHALL"], "") == "TIMEOUT"
+        assert sim.send("c", f"SET {client.key} new").outcome() == "CLUSTERDOWN"
+
+
+@finds("fence_lifted_by_an_error")
+def test_a_fence_lasts_until_its_shard_responds():
+    with cluster() as sim:
+        client, _late = Client(sim), sim.hold_from(FORWARD, "c", "b")
+        assert client.write(ON_ITS_SHARD["plain"], "old") == "TIMEOUT"
+        sim.run(2)
+        assert client.write(ACROSS_SHARDS["command"], "new") == "CLUSTERDOWN"
+
+
+@finds("fence_lifted_by_an_earlier_barrier")
+def test_a_barrier_lifts_only_the_fences_before_it():
+    with cluster() as sim:
+        client, late = Client(sim), sim.hold_from(FORWARD, "c", "b")
+        assert client.write(ON_ITS_SHARD["plain"], "old") == "TIMEOUT"
+        sim.run(0.2)
+        later = sim.hold(FORWARD, where=lambda message: b"later" in message[4])
+        sim.world.network.holds.reverse()
+        client.wire.send(["SET", client.key, b"later" * 100])
+        sim.run_until(lambda: later.messages)
+        sim.act("c", lambda: setattr([*sim.handle("c", 1).inflight.forwards.values()][-1].batch, "deadline", 0))
+        assert client.wire.outcome() == "TIMEOUT"
+        sim.hold(FORWARD, sources="c", targets="b")
+        late.release()
+        sim.run(0.05)
+        assert client.write(ACROSS_SHARDS["command"], "new") == "CLUSTERDOWN"
+
+
+def test_a_write_in_a_frozen_leaders_socket_is_not_overtaken():
+    with cluster() as sim:
+        client = Client(sim)
+        sim["a"].pause()
+        assert client.write(ACROSS_SHARDS["command"], "old") == "TIMEOUT"
+        assert client.write(ON_ITS_SHARD["plain"], "new") == "CLUSTERDOWN"
+        sim.run_until(lambda: client.write(ON_ITS_SHARD["plain"], "new") == b"OK", "shard 0 has another leader")
+        sim["a"].resume()
+        sim.run(2)
+        assert sim.call("b", f"GET {client.key}") == b"new"
+
+
+def test_a_leaders_own_entry_is_not_overtaken_on_another_shard():
+    with cluster() as sim:
+        client, commits = Client(sim), sim.hold(ACK, where=lambda message: message[1] == 2)
+        assert client.write(["SET {other} {value}"], "old") == "TIMEOUT"
+        assert client.write(ON_ITS_SHARD["plain"], "new") == "CLUSTERDOWN"
+        commits.release()
+        sim.run_until(lambda: client.write(ON_ITS_SHARD["plain"], "new") == b"OK", "shard 2 commits again")
+        assert sim.call("a", f"GET {client.other}") == b"old"
+
+
+def test_reads_and_other_clients_keys_are_not_fenced():
+    with cluster() as sim:
+        client, _late = Client(sim), sim.hold_from(FORWARD, "c", "a")
+        assert client.write(["MSET {key} 1 " + sim.keys_of_shard(0)[0] + " 1"], "") == "TIMEOUT"
+        client.wire.send(f"SET {client.other} own", f"GET {client.other}", f"BLPOP {client.other} 0")
+        other = sim.send("c", f"SET {sim.keys_of_shard(2, 2)[1]} foreign")  # it shares their batch
+        assert [client.wire.outcome() for _ in range(3)] == ["CLUSTERDOWN", None, "CLUSTERDOWN"]
+        assert other.outcome() == b"OK"
+
+
+def test_without_ordered_pipelines_only_a_write_that_could_be_overwritten_is_refused():
+    with cluster(ordered_pipelines=False) as sim:
+        client, _late = Client(sim), sim.hold_from(FORWARD, "c", "b")
+        assert client.write(ON_ITS_SHARD["plain"], "old") == "TIMEOUT"
+        assert client.write(["SET {other} {value}"], "new") == b"OK"
+        assert client.write(["EVAL redis.call('SET','{key}',1) 1 " + sim.keys_of_shard(0)[0]], "") == "CLUSTERDOWN"
