@@ -138,6 +138,7 @@ FEATURES = {
     "client tasks": Feature(0.3, _family(ORDER_FROM)),
     "ordered pipelines": Feature(0.8),  # of the seeds with client tasks
     "notifications": Feature(0.6),  # likewise
+    "late writes": Feature(0.3, shared_from=ALL_FEATURES_FROM),  # of the seeds with several shards
     "overload": Feature(0.5, _family(OVERLOAD_FROM)),
     "pairs": Feature(0.4),  # of the seeds with overload
     "read bursts": Feature(0.5, shared_from=READ_BURSTS_FROM),  # of the seeds with strings across shards
@@ -289,7 +290,7 @@ def small_tunables(parameters: Parameters) -> Tunables:
         slow_response_bytes=parameters.slow_response_bytes,
         slow_run_s=parameters.slow_run_s,
         write_history_bytes_max=4 * mib,
-        entry_replies_bytes_max=min(mib, Tunables().entry_replies_bytes_max),
+        entry_replies_bytes_max=min(16 * mib, Tunables().entry_replies_bytes_max),
         entry_reads_bytes_max=min(mib // 16, Tunables().entry_reads_bytes_max),
         page_items_max=parameters.page_items,
         replication_message_bytes=parameters.message_bytes,
@@ -390,7 +391,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
     else:
         parameters = _with_other_families(_with_variations(parameters, seed), seed)
         parameters = _with_read_bursts(_with_overload(_with_client_tasks(parameters, seed), seed), seed)
-        parameters = _with_cross_shard_scripts(parameters, seed)
+        parameters = _with_late_writes(_with_cross_shard_scripts(parameters, seed), seed)
     return _with_stable_leader(parameters) if parameters.leader_stays else parameters
 
 
@@ -685,6 +686,18 @@ def _with_overload(parameters: Parameters, seed: int) -> Parameters:
         parameters,
         tasks=parameters.tasks + ("slow sender",) * rng.choice((3, 6)),
         kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),
+    )
+
+
+def _with_late_writes(parameters: Parameters, seed: int) -> Parameters:
+    """Adds clients that carry on after a timeout, and links that deliver their requests after it."""
+    if not has(seed, "late writes") or parameters.shards == 1 or parameters.loses_copies or parameters.inherits:
+        return parameters
+    return replace(
+        parameters,
+        tasks=parameters.tasks + ("overwriter",) * 3 + ("taker",) * 2,
+        kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),
+        faults=parameters.faults | {"stalled link": 0.3 * sum(parameters.faults.values())},
     )
 
 
