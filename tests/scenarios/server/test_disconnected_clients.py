@@ -6,7 +6,7 @@ from respkv.raft.messages import ACK
 from tests.sim.cluster import Sim
 
 SCRIPT = "EVAL return(redis.call('INCR',KEYS[1])) 1 {other}"
-ROUND = ["INCR counter", "PUBLISH news m", "PING"]  # PING prevents merging, so each round waits for the last
+ROUND = ["INCR counter", "PUBLISH news m", "TIME"]  # TIME prevents merging, so each round waits for the last
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ LAYOUTS = pytest.mark.parametrize("shards", [[0], [1], [1, 2]], ids=["shard 0", 
 WRITES = {
     "commands": lambda n: [f"SET key{n} {n}"],
     "messages": lambda n: [f"SET key{n} {n}", f"PUBLISH news {n}"],
+    "pings": lambda n: [f"SET key{n} {n}", "PING"],
     "transactions": lambda n: ["MULTI", f"SET key{n} {n}", "EXEC"],
     "transactions across shards": lambda n: ["MULTI", f"SET key{n} {n}", f"PUBLISH news {n}", "INCR count", "EXEC"],
     "several keys": lambda n: [f"MSET key{n} {n} other{n} {n}", f"COPY key{n} {{key{n}}}copy"],

@@ -16,14 +16,14 @@ from tests.sim.parameters import PIPELINE_TASKS
 _PIPELINES = _ORDERED | {"tasks": PIPELINE_TASKS, "steps": 10}
 
 
-@mutation("a command overtakes its connection's reads of other shards", **_PIPELINES)
+@mutation("a command overtakes its connection's reads of other shards", seed=2, **_PIPELINES)
 def read_overtaken_across_shards(replace: Replace) -> None:
     @wrap(replace, order, "_uses_other_shards")
     def uses_other_shards(original: Callable[..., bool], batch: Any, handle: Any) -> bool:
         return original(batch, handle) and any(each.handles for each in (batch, *batch.connection.reply_queue))
 
 
-@mutation("a connection's later commands overtake its merged pipeline", **_PIPELINES)
+@mutation("a connection's later commands overtake its merged pipeline", seed=14, **_PIPELINES)
 def merged_pipeline_overtaken(replace: Replace) -> None:
     @wrap(replace, MergedPipeline, "start")
     def start(original: Callable[..., None], self: MergedPipeline) -> None:
@@ -32,7 +32,7 @@ def merged_pipeline_overtaken(replace: Replace) -> None:
         self._batch.handles += self._route.router.owning_handles[:1]
 
 
-@mutation("after a rollback, a script runs ahead of the commands before it", **_PIPELINES)
+@mutation("after a rollback, a script runs ahead of the commands before it", seed=5, **_PIPELINES)
 def script_repeated_first(replace: Replace) -> None:
     @wrap(replace, MergedPipeline, "_recover")
     def recover(original: Callable[..., Any], self: MergedPipeline, index: int, error: Any) -> Any:

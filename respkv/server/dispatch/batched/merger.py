@@ -163,7 +163,8 @@ class Merger:
             return None
         # Only the general route places a subscriber's own messages among its replies.
         is_message = request.spec is PUBLISH and session.subscriptions is None
-        return (request, set()) if is_message or request.spec in (_MULTI, _EXEC) else None
+        is_ping = request.spec.name in ("ping", "echo") and len(args) <= 2
+        return (request, set()) if is_message or is_ping or request.spec in (_MULTI, _EXEC) else None
 
     def _shards_of(self, connection: Connection, request: Request, *, is_queued: bool) -> set[ShardHandle]:
         """Returns the shards of a data command, or none if it cannot be merged. Raises RespError if it is refused."""

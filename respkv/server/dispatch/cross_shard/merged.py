@@ -16,7 +16,6 @@ connection's later commands wait for the last.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain, repeat
 from typing import Any, Final
 
 import msgspec
@@ -64,6 +63,10 @@ class Unit(msgspec.Struct, eq=False):
             if request.spec.routing.uses_scripts:
                 return True
         return False
+
+    @property
+    def has_message(self) -> bool:
+        return any(request.spec is PUBLISH for request in self.requests)
 
     @property
     def is_write(self) -> bool:
@@ -144,7 +147,7 @@ class MergedPipeline:
 
         Such messages keep their order however slow a link is, because they all leave from this node.
         """
-        first_message = next((at for at, unit in enumerate(units) if not unit.shards), len(units))
+        first_message = next((at for at, unit in enumerate(units) if not unit.shards and unit.has_message), len(units))
         if first_message == len(units):
             return units
         handles = set[ShardHandle]().union(*(unit.shards for unit in units))
@@ -174,7 +177,7 @@ class MergedPipeline:
             return errors.dropped()
         database, commands, sizes = call.session.database, list[list[bytes]](), list[int]()
         for unit in units:
-            if own := [sent_by(database, b"", each.args) for each in unit.requests if each.spec is not PUBLISH]:
+            if own := [sent_by(database, b"", each.args) for each in unit.requests if each.spec.kind == "data"]:
                 commands += own
                 sizes.append(len(own))
         if not commands:
@@ -192,27 +195,26 @@ class MergedPipeline:
             for request, must_follow in zip(unit.requests, self._must_follow_messages(unit), strict=True):
                 if request.spec is PUBLISH:
                     waiting.append((index, request.args))
-                    continue
                 if must_follow:
                     for before, (name, channel, message) in waiting:
                         messages.setdefault(before, []).append((name, channel, message))
                     waiting.clear()
-                index += 1
+                index += request.spec.kind == "data"
         return messages
 
     def _answer(self, units: list[Unit], result: list[Reply]) -> Steps[None]:
-        """Answers those of `units` that have run, after sending the messages that the shard has not."""
-        count = sum(request.spec is not PUBLISH for unit in units for request in unit.requests)
+        """Answers those of `units` that have run, after running their remaining server commands."""
+        count = sum(request.spec.kind == "data" for unit in units for request in unit.requests)
         executed = list(_by_unit(units, iter(result[:count]), iter(result[count:])))
-        if unsent := [
-            (replies, at, request.args)
+        if remaining := [
+            (replies, at, request)
             for unit, replies in executed
             for at, request in enumerate(unit.requests)
-            if request.spec is PUBLISH and replies[at] is None
+            if request.spec.kind == "server" and replies[at] is None
         ]:
-            counts = yield self._call.gather([(self._publish, args) for _, _, args in unsent])
-            for (replies, at, _), subscribers in zip(unsent, counts, strict=True):
-                replies[at] = subscribers
+            found = yield self._call.gather([(self._run_here, request.args) for _, _, request in remaining])
+            for (replies, at, _), reply in zip(remaining, found, strict=True):
+                replies[at] = reply
         for unit, replies in executed:
             self._answered += 1
             if unit.enclosing:
@@ -221,10 +223,10 @@ class MergedPipeline:
             else:
                 self._batch.put(unit.token, replies[0])
 
-    def _publish(self, caller: Caller, token: int, args: list[bytes]) -> None:
-        count = self._handlers.run(Call(PUBLISH, args, self._batch.connection, caller, token, in_transaction=True))
-        if not isinstance(count, Later):
-            caller.put(token, count)
+    def _run_here(self, caller: Caller, token: int, args: list[bytes]) -> None:
+        call = Call(COMMANDS[args[0]], args, self._batch.connection, caller, token, in_transaction=True)
+        if not isinstance(reply := self._handlers.run(call), Later):
+            caller.put(token, reply)
 
     def _count_queued(self, unit: Unit, replies: list[Reply]) -> None:
         for request, reply in zip(unit.requests, replies, strict=True):
@@ -243,10 +245,12 @@ class MergedPipeline:
 def _by_unit(
     units: list[Unit], replies: Iterator[Reply], counts: Iterator[Reply]
 ) -> Iterator[tuple[Unit, list[Reply]]]:
-    """Yields each unit that has run, with its replies. That to a message is None unless the shard has sent it."""
-    counts = chain(counts, repeat(None))
+    """Yields each unit that has run, with its replies. Those that are left to this node are None."""
     for unit in units:
-        own = [next(counts if request.spec is PUBLISH else replies) for request in unit.requests]
+        own = [
+            next(replies) if spec.kind == "data" else next(counts, None) if spec is PUBLISH else None
+            for spec in (request.spec for request in unit.requests)
+        ]
         if any(map(is_not_run, own)):
             return
         yield unit, own
