@@ -163,6 +163,7 @@ def has(seed: int, feature: str) -> bool:
 MESSAGE_TASKS = ("writer", "writer", "subscriber", "subscriber", "poller")
 CACHE_TASKS = ("caching writer", "caching reader")
 PIPELINE_TASKS = ("pipeliner", "pipeliner", "pipeliner", "pipeline listener")
+KEYSPACE_TASKS = ("script reader", "renamer", "renamer")
 QUEUE_TASKS = ("worker", "worker")
 EFFECT_TASKS = ("publisher", "publisher", "caching subscriber")
 DELIVERY_TASKS = ("announcer", "announcer", "listener", "listener", "listener")
@@ -652,7 +653,7 @@ def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
     tasks = MESSAGE_TASKS + CACHE_TASKS + QUEUE_TASKS + EFFECT_TASKS + ("notified subscriber",) * notifies
     return replace(
         parameters,
-        tasks=tasks + DELIVERY_TASKS + PIPELINE_TASKS * is_ordered,
+        tasks=tasks + DELIVERY_TASKS + KEYSPACE_TASKS + PIPELINE_TASKS * is_ordered,
         task_think_s=rng.choice((0.3, 0.6) if parameters.requests else (0.05, 0.15)),
         options={"ordered_pipelines": is_ordered} | (NOTIFICATIONS if notifies else {}),
         clients=2,

@@ -58,6 +58,7 @@ class Check(StrEnum):
     DELIVERY = "every message or a disconnect"
     OWN_WRITE = "own write invalidated"
     CACHE = "cache is current"
+    KEYSPACE_READ = "keyspace read"
     ABANDONED_POP = "abandoned pop"
     DROPPED_COMMANDS = "dropped commands"
     LATE_WRITES = "writes after a timeout"
@@ -113,6 +114,7 @@ _NEEDS: dict[Check, Callable[[Parameters], object]] = {
     Check.DELIVERY: _has_task("listener"),
     Check.OWN_WRITE: _has_task("caching writer"),
     Check.CACHE: _has_task("caching reader"),
+    Check.KEYSPACE_READ: _has_task("renamer"),
     Check.ABANDONED_POP: _has_task("worker"),
     Check.DROPPED_COMMANDS: _has_task("slow sender"),
     Check.LATE_WRITES: _has_task("overwriter"),

@@ -29,7 +29,11 @@ from tests.sim.mutations import (  # noqa: F401 - they register bugs
     gaps,
     gate,
     journal,
+<<<<<<< Updated upstream
     late_writes,
+=======
+    keyspace_reads,
+>>>>>>> Stashed changes
     leadership,
     membership,
     migration,

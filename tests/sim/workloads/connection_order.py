@@ -10,12 +10,16 @@ from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import Operation
 from tests.sim.sockets import SimWire, Socket
-from tests.sim.workloads.client_caches import CachedKeys, CachingReader, CachingWriter
+from tests.sim.workloads.client_caches import CachedKeys, CachingReader, CachingWriter, ScriptReader
 from tests.sim.workloads.client_tasks import Command, outcome_of, words
 from tests.sim.workloads.deliveries import Announcer, Deliveries, Listener
 from tests.sim.workloads.effect_order import CachingSubscriber, NotifiedSubscriber, Pipeline, Publisher
 from tests.sim.workloads.job_queues import JobQueue, Worker
+<<<<<<< Updated upstream
 from tests.sim.workloads.late_writes import Overwriter, Taker
+=======
+from tests.sim.workloads.keyspace_reads import Renamer
+>>>>>>> Stashed changes
 from tests.sim.workloads.message_order import Poller, Read, Session, Subscriber, Writer
 from tests.sim.workloads.pipelines import PipelineHistory, PipelineListener, Pipeliner
 from tests.sim.workloads.slow_senders import SlowRequests, SlowSender
@@ -45,6 +49,8 @@ class OrderWorkload:
             "poller": (Poller, self._sessions),
             "caching writer": (CachingWriter, cached),
             "caching reader": (CachingReader, cached),
+            "script reader": (ScriptReader, cached),
+            "renamer": (Renamer, None),
             "publisher": (Publisher, self._pipelines),
             "notified subscriber": (NotifiedSubscriber, self._pipelines),
             "caching subscriber": (CachingSubscriber, self._pipelines),
