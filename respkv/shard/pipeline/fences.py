@@ -3,9 +3,9 @@
 Such a *late write* may still be in a socket, in the leader's queue or in an uncommitted entry. Later writes to its
 shard follow it there. Those to other shards do not, and a cross-shard transaction takes shard 0's queue to any key.
 
-The node therefore raises a *fence*, and sends a barrier down the late write's queue. The barrier's reply proves that
-the write has been applied or never will be, and lifts the fence. Until then, the node refuses these writes to its other
-shards:
+The node therefore raises a *write fence*, and sends a barrier down the late write's queue. The barrier's reply proves
+that the write has been applied or never will be, and lifts the fence. Until then, the node refuses these writes to its
+other shards:
 
 - Those of the same connection. If it has asked for no order across shards, only where one of the two is a cross-shard
   transaction.

@@ -147,13 +147,15 @@ def test_blocked_workers_get_more_jobs_than_one_entry_holds(fault):
         assert jobs_in([worker.reply() for worker in workers]) == [b"j"] * 8
 
 
-@pytest.mark.parametrize("push", ["RPUSH", "across shards"])
+@pytest.mark.parametrize("push", ["RPUSH", "across shards", "merged pipeline"])
 def test_an_element_above_the_limit_is_pushed_and_left_for_a_client_of_the_leader(push):
     with Sim(shards=2, tunables=SMALL_LIMITS) as sim:
         (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
         workers, commands = block(sim, "ac", f"BLPOP {key} 0"), [["RPUSH", key, HUGE]]
         if push == "across shards":
             commands = ["MULTI", f"INCR {other}", *commands, "EXEC"]
+        elif push == "merged pipeline":
+            commands = [f"INCR {other}", f"DEL {key}"] * 3 + commands
         assert sim.connect("c").pipeline(*commands)[-1] in (1, [1, 1])
         assert all(str(worker.reply()).startswith(REFUSED) for worker in workers)
         assert jobs_in(sim.call("b", f"BLPOP {key} 0")) == [b"h"]
@@ -168,6 +170,27 @@ def test_a_cross_shard_pop_is_logged_or_refused_and_a_cross_shard_read_is_neithe
         read = sim.connect("b").pipeline("MULTI", f"DEL {empty}", f"LRANGE {key} 0 -1", "EXEC")
         assert jobs_in(read) == [b"j", b"h"]
         worker = lose_responses(sim, lambda: sim.send("b", f"{pop} LEFT"))
+        assert jobs_in(worker.reply()) == [b"j"]
+
+
+def test_the_pops_of_a_merged_pipeline_share_no_limit():
+    with Sim(shards=3, tunables=SMALL_LIMITS) as sim:
+        keys = [sim.keys_of_shard(shard)[0] for shard in (1, 2)]
+        sim.connect("a").pipeline(*(["RPUSH", key, JOB, JOB, JOB] for key in keys))
+        assert jobs_in(sim.connect("b").pipeline(*[f"LPOP {key}" for key in keys] * 3)) == [b"j"] * 6
+
+
+@finds("round_reply_not_logged")
+def test_a_client_of_the_leader_gets_an_element_whose_round_the_next_leader_settles():
+    with Sim(shards=2, tunables=SMALL_LIMITS) as sim:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        (worker,) = block(sim, "b", f"BLPOP {key} 0")
+        sim.send("a", "MULTI", f"INCR {other}", ["RPUSH", key, JOB], "EXEC")
+        sim.run_until("decision_proposed")
+        sim.isolate("b")
+        sim.elect("c", 1)
+        sim.run_until("settle_committed", on="c")
+        sim.heal()
         assert jobs_in(worker.reply()) == [b"j"]
 
 

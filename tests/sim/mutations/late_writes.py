@@ -69,6 +69,13 @@ def popped_jobs_not_logged(replace: Replace) -> None:
     large_pop_not_logged(replace)
 
 
+@mutation("a round's intent lacks a large reply to a client of the leader")
+def round_reply_not_logged(replace: Replace) -> None:
+    @wrap(replace, proposer, "served_origins")
+    def served_origins(original: Any, result: Any, tunables: Any, _logs_reply_to: Any) -> Any:
+        return original(result, tunables, lambda _node: False)
+
+
 @mutation("a pop is executed although the log has no room for its reply")
 def oversized_pop_not_refused(replace: Replace) -> None:
     replace(batch_runner, "oversized_pops", lambda *_: {})
