@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 FLUSHED_DATABASE = 9  # no other client uses it
 SET_SCRIPT = b"for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1]) end"
+GET_SCRIPT = b"return redis.call('GET', ARGV[1])"
 ROUND_S = 0.2
 STALE_ROUNDS_MAX = 20  # longer than a node needs to notice that it is cut off from a leader
 
@@ -59,10 +60,13 @@ class _TrackingClient(ClientTask):
         """Reads those of `keys` that are not cached."""
         missing = [key for key in keys if key not in self._cache]
         if missing:
-            self.send(*(words("GET", key) for key in missing))
+            self.send(*map(self.read_of, missing))
         for key in missing:
             if not isinstance(value := (yield from self.reply()), Exception):
                 self._cache[key] = int(value or 0)
+
+    def read_of(self, key: bytes) -> Command:
+        return words("GET", key)
 
     def on_push(self, message: list[Any]) -> None:
         self._full_invalidations += message[1] is None
@@ -146,7 +150,8 @@ class CachingReader(_TrackingClient):
     cluster_view = True
 
     def use_connection(self) -> Steps[None]:
-        yield from self.call(words("READONLY"))
+        if self.cluster_view:
+            yield from self.call(words("READONLY"))
         yield from self.start_tracking()
         stale_rounds: dict[tuple[bytes, int], int] = {}
         while stale_rounds or not (self.should_stop or self.rng.random() < 0.03):
@@ -162,3 +167,13 @@ class CachingReader(_TrackingClient):
             if lasting := [each for each, rounds in stale_rounds.items() if rounds > STALE_ROUNDS_MAX]:
                 raise Broken(f"{self}: these cached values stay stale: {lasting}")
             self.world.checks[Check.CACHE] += bool(self._cache) and not stale
+
+
+class ScriptReader(CachingReader):
+    """Fills its cache with scripts that do not declare the key that they read."""
+
+    cluster_view = False
+
+    def read_of(self, key: bytes) -> Command:
+        declared = key_in(self.world, self.rng.randrange(SLOTS_USED), "declared")
+        return words(self.rng.choice(("EVAL", "EVAL_RO")), GET_SCRIPT, 1, declared, key)
