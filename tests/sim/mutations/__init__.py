@@ -29,11 +29,8 @@ from tests.sim.mutations import (  # noqa: F401 - they register bugs
     gaps,
     gate,
     journal,
-<<<<<<< Updated upstream
-    late_writes,
-=======
     keyspace_reads,
->>>>>>> Stashed changes
+    late_writes,
     leadership,
     membership,
     migration,

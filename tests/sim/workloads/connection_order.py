@@ -15,11 +15,8 @@ from tests.sim.workloads.client_tasks import Command, outcome_of, words
 from tests.sim.workloads.deliveries import Announcer, Deliveries, Listener
 from tests.sim.workloads.effect_order import CachingSubscriber, NotifiedSubscriber, Pipeline, Publisher
 from tests.sim.workloads.job_queues import JobQueue, Worker
-<<<<<<< Updated upstream
-from tests.sim.workloads.late_writes import Overwriter, Taker
-=======
 from tests.sim.workloads.keyspace_reads import Renamer
->>>>>>> Stashed changes
+from tests.sim.workloads.late_writes import Overwriter, Taker
 from tests.sim.workloads.message_order import Poller, Read, Session, Subscriber, Writer
 from tests.sim.workloads.pipelines import PipelineHistory, PipelineListener, Pipeliner
 from tests.sim.workloads.slow_senders import SlowRequests, SlowSender
