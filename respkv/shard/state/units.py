@@ -44,6 +44,7 @@ class UnitRunner:
         transaction: Transaction,
         commands: Iterable[list[bytes]],
         execute: Callable[[Iterable[list[bytes]]], list[T]],
+        end_unit: Callable[[int], None],
         delegate: Callable[[list[bytes]], T | None] = lambda _command: None,
     ) -> list[T]:
         """Returns a result for each command of `transaction` that has run. After `slow_run_s`, no further unit does.
@@ -51,6 +52,7 @@ class UnitRunner:
         Args:
             commands: yields those commands.
             execute: executes a unit, and returns a result for each command.
+            end_unit: is called after each unit, with the number of commands so far.
             delegate: may pass a unit of one command to another shard, which then times it, and return its result.
         """
         db, remaining, results = self._db, iter(commands), list[T]()
@@ -63,11 +65,13 @@ class UnitRunner:
             unit: Iterable[list[bytes]] = [next(remaining)] if size == 1 else islice(remaining, size)
             if isinstance(unit, list) and (delegated := delegate(unit[0])) is not None:
                 results.append(delegated)
+                end_unit(len(results))
                 continue
             try:
                 results += execute(unit)
             except ScriptAborted as aborted:
                 raise Ended(aborted_at(index, aborted.reply)) from None
+            end_unit(len(results))
             self._serve_blocked()
             before, after = after, self._worked_until()
             if after - before >= self._slow_s():

@@ -201,12 +201,11 @@ def test_a_message_waits_for_a_forwarded_read_before_it(earlier, publish):
         assert messages(subscriber, 1) == [b"m"]
 
 
-@pytest.mark.parametrize("first", [["PUBLISH news 1"], ["MULTI", "INCR k", "PUBLISH news 1", "EXEC"]])
-def test_a_message_does_not_wait_until_the_one_before_it_is_confirmed(first):
+def test_a_message_does_not_wait_until_the_one_before_it_is_confirmed():
     with Sim(shards=1) as sim:
         subscriber = subscribe(sim, "b")
         sim.hold(sources="c", targets="a")
-        client = sim.send("a", *first)
+        client = sim.send("a", "PUBLISH news 1")
         assert messages(subscriber, 1) == [b"1"]
         client.send("PUBLISH news 2")
         assert not is_silent(subscriber, 0.05)

@@ -8,6 +8,7 @@ from respkv.net.schema import OLDEST_PROTOCOL
 from respkv.raft.messages import ACK, APPEND
 from respkv.server.events.peer_messages import EVENTS, MESSAGE_NUMBERS, PEER_BYTES_MAX, PUBLISH, TERM_NOTICE
 from respkv.shard.protocol.messages import FORWARDED
+from respkv.shard.state import executor
 from tests.scenarios.server.pushes import (
     OUTCOME,
     SET_AND_PUBLISH,
@@ -209,6 +210,43 @@ def test_publish_waits_for_a_majority_that_is_only_slow():
         assert is_silent(publisher, 1.5)
         links.release()
         assert (publisher.outcome() in (0, 1), subscriber.reply()) == (True, message("1"))
+
+
+def transaction(*commands: str) -> list[str]:
+    return ["MULTI", *commands, "EXEC"]
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        transaction("SET {0}key 1", "PUBLISH news 1"),
+        transaction("PUBLISH news 1", "SET {0}key 1"),
+        transaction("SET {0}key 1", "PING", "PUBLISH news 1"),
+        transaction("SET {0}key 1", "SET {1}key 1", "PUBLISH news 1"),
+        ["SET {1}a 1", "SET {0}a 1", "SET {1}b 1", *transaction("SET {0}key 1", "PUBLISH news 1"), "SET {1}c 1"],
+    ],
+    ids=["last", "first", "general route", "cross-shard", "merged pipeline"],
+)
+def test_the_message_of_a_committed_transaction_survives_its_clients_node(commands):
+    with Sim(shards=2) as sim:
+        subscriber, tags = subscribe(sim, "b"), [f"{{{sim.keys_of_shard(shard)[0]}}}" for shard in (0, 1)]
+        sim.hold(sources="a", targets="c")
+        sim.send("c", *(command.format(*tags) for command in commands))
+        sim.run_until(lambda: sim.call("a", f"GET {tags[0]}key"))
+        sim.kill("c")
+        assert subscriber.socket.wait(1.0)
+        assert subscriber.reply() == message("1")
+
+
+@pytest.mark.parametrize("between", [[], ["PING"]], ids=["batched route", "general route"])
+def test_the_clients_node_publishes_the_messages_that_a_leader_of_the_previous_release_ignores(between, monkeypatch):
+    monkeypatch.setattr(executor, "publish_last", lambda *_: None)
+    with Sim() as sim:
+        subscriber = subscribe(sim, "c")
+        replies = sim.connect("b").pipeline(*transaction("PUBLISH news 1", "SET key 1", *between, "PUBLISH news 2"))
+        assert replies[-1] == [1, b"OK", *[b"PONG"] * len(between), 1]
+        assert subscriber.replies(2) == [message("1"), message("2")]
+        assert is_silent(subscriber, 0.1)
 
 
 # -- what disconnects nobody

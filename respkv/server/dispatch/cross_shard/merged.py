@@ -37,7 +37,7 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import Caller, finish
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, asks_for_coordinator
 from respkv.shard.protocol.runs import sent_by
-from respkv.shard.protocol.transaction import Messages, aborted_unit, is_not_run
+from respkv.shard.protocol.transaction import Messages, aborted_unit, is_not_run, message_index
 
 PUBLISH: Final = COMMANDS[b"PUBLISH"]
 _FINAL_FAILURES: Final = (errors.Failure.TIMEOUT, errors.Failure.UNAVAILABLE)
@@ -71,6 +71,11 @@ class Unit(msgspec.Struct, eq=False):
     @property
     def is_write(self) -> bool:
         return any(request.spec.is_write for request in self.requests)
+
+    @property
+    def commits_message(self) -> bool:
+        """Whether it has a write and a message. The shard sends that, because this node may fail after the commit."""
+        return bool(self.enclosing) and any(request.spec is PUBLISH for request in self.requests) and self.is_write
 
     @property
     def is_local_read(self) -> bool:
@@ -154,19 +159,16 @@ class MergedPipeline:
         if (handles.pop() if len(handles) == 1 else self._route.router.handles[COORDINATOR_SHARD]).leads:
             return units
         for at in range(first_message + 1, len(units)):
-            if any(self._must_follow_messages(units[at])):
+            if self._must_follow_messages(units[at]):
                 return units[:at]
         return units
 
-    def _must_follow_messages(self, unit: Unit) -> Iterator[bool]:
-        """Yields for each command of `unit` whether it may cause a push that must follow the messages before it."""
-        reports_writes = self._order.orders_messages(self._call.session)
-        for request in unit.requests:
-            spec = request.spec
-            if spec is PUBLISH:  # within a transaction, a message also precedes invalidations
-                reports_writes = reports_writes or self._route.reports_writes()
-            may_publish = spec.routing.uses_scripts and self._order.may_publish(request.args)
-            yield spec.is_write and (reports_writes or may_publish)
+    def _must_follow_messages(self, unit: Unit) -> bool:
+        """Returns whether `unit` may cause a push on its shard, which must follow the messages before it."""
+        if unit.commits_message or (unit.is_write and self._order.orders_messages(self._call.session)):
+            return True
+        scripts = (each for each in unit.requests if each.spec.is_write and each.spec.routing.uses_scripts)
+        return any(self._order.may_publish(each.args) for each in scripts)
 
     def _submit(self, units: list[Unit]) -> Steps[Any]:
         """Executes `units` as one transaction. Returns its replies, or an error."""
@@ -187,19 +189,19 @@ class MergedPipeline:
         return (yield from self._route.transact(call, commands, messages=messages, unit_sizes=sizes))
 
     def _messages_for_shard(self, units: list[Unit]) -> Messages:
-        """Returns the messages that precede a command which may cause pushes. This node sends the others afterwards."""
+        """Returns the messages up to the last unit that may cause pushes. This node sends the others afterwards."""
         messages: Messages = {}
         waiting: list[tuple[int, list[bytes]]] = []
         index = 0
         for unit in units:
-            for request, must_follow in zip(unit.requests, self._must_follow_messages(unit), strict=True):
+            for request in unit.requests:
                 if request.spec is PUBLISH:
                     waiting.append((index, request.args))
-                if must_follow:
-                    for before, (name, channel, message) in waiting:
-                        messages.setdefault(before, []).append((name, channel, message))
-                    waiting.clear()
                 index += request.spec.kind == "data"
+            if waiting and self._must_follow_messages(unit):
+                for before, (name, channel, message) in waiting:
+                    messages.setdefault(message_index(before, index), []).append((name, channel, message))
+                waiting.clear()
         return messages
 
     def _answer(self, units: list[Unit], result: list[Reply]) -> Steps[None]:
