@@ -114,6 +114,19 @@ def test_the_scripts_that_arrive_during_a_commit_share_the_next(shards):
         assert log_entries(sim) - before == (2 if len(shards) == 1 else 10)
 
 
+def test_scripts_share_a_round_that_takes_long_to_begin():
+    with Sim(shards=3) as sim, sim.connect("a") as client:
+        count = script(COUNT, keys_on(sim, [1, 2]))
+        for shard in (1, 2):
+            sim.transfer(shard, "a")
+        sim.world.network.latency_s = (0.035, 0.035)
+        client(count)  # the next round waits until this one is settled
+        rounds = int(sim.info("a")["cross_shard_rounds"])
+        client.pipeline(count, count)
+        client.pipeline(*[count] * 10)
+        assert int(sim.info("a")["cross_shard_rounds"]) - rounds == 2
+
+
 def test_only_the_script_that_has_needed_another_shard_takes_rounds():
     with Sim(shards=3) as sim, sim.connect("a") as client:
         own, other = keys_on(sim, [1, 2])
