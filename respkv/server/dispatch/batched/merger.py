@@ -15,7 +15,7 @@ A command that would be refused ends the merged pipeline, and the general route 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import takewhile
+from itertools import dropwhile, takewhile
 from typing import Final
 
 from respkv.commands.core.table import COMMANDS, Spec, resolve, spec_keys
@@ -32,7 +32,7 @@ from respkv.server.clients.connection import Connection
 from respkv.server.clients.slow_path import MISS_EVENTS, MONITORED, MUTED, RENAMED, TIMED
 from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.route import BatchedRoute
-from respkv.server.dispatch.cross_shard.merged import PUBLISH, MergedPipeline, Unit
+from respkv.server.dispatch.cross_shard.merged import MergedPipeline, Unit
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import Hooks
@@ -49,8 +49,6 @@ from respkv.shard.state.scripts import runs_scripts
 WAITS_MAX: Final = 2  # a round takes as long as that many waits, and delays other clients
 _MERGED_SLOW_PATHS: Final = MONITORED | MISS_EVENTS | RENAMED | TIMED | MUTED
 _UNITS_SINCE_PROTOCOL: Final = 5  # an older leader treats only single-shard commands as units
-_MULTI: Final = COMMANDS[b"MULTI"]
-_EXEC: Final = COMMANDS[b"EXEC"]
 _QUEUED: Final = encode(QUEUED, 2)
 
 _Routed = tuple[Request, set[ShardHandle]]
@@ -91,7 +89,7 @@ class Merger:
         if self._router.only_handle is None:
             return not connection.session.cluster_view
         return self._order.orders_messages(connection.session) and any(
-            command is not None and command.spec is PUBLISH for command in resolved
+            command is not None and command.spec.name == "publish" for command in resolved
         )
 
     def merge(self, batch: PipelineBatch, resolved: Sequence[KeyedCommand | None]) -> int:
@@ -124,11 +122,11 @@ class Merger:
             if routed is None or bytes_left <= 0:
                 return
             request, shards = routed
-            if request.spec is _MULTI:
+            if request.spec.name == "multi":
                 if block is not None or session.watched:
                     return
                 block = Unit(token, [], set(), enclosing=[request])
-            elif request.spec is _EXEC:
+            elif request.spec.name == "exec":
                 if block is None:
                     return
                 block.token = token
@@ -162,9 +160,9 @@ class Merger:
         except RespError:
             return None
         # Only the general route places a subscriber's own messages among its replies.
-        is_message = request.spec is PUBLISH and session.subscriptions is None
+        is_message = request.spec.name == "publish" and session.subscriptions is None
         is_ping = request.spec.name in ("ping", "echo") and len(args) <= 2
-        return (request, set()) if is_message or is_ping or request.spec in (_MULTI, _EXEC) else None
+        return (request, set()) if is_message or is_ping or request.spec.name in ("multi", "exec") else None
 
     def _shards_of(self, connection: Connection, request: Request, *, is_queued: bool) -> set[ShardHandle]:
         """Returns the shards of a data command, or none if it cannot be merged. Raises RespError if it is refused."""
@@ -262,5 +260,5 @@ def _count_waits(units: list[Unit]) -> int:
 
 
 def _writes_after_message(units: list[Unit]) -> bool:
-    specs = [request.spec for unit in units for request in unit.requests]
-    return PUBLISH in specs and any(spec.is_write for spec in specs[specs.index(PUBLISH) :])
+    specs = (request.spec for unit in units for request in unit.requests)
+    return any(spec.is_write for spec in dropwhile(lambda spec: spec.name != "publish", specs))

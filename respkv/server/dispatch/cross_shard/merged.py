@@ -39,7 +39,6 @@ from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, asks_for_coordi
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import Messages, aborted_unit, is_not_run, message_index
 
-PUBLISH: Final = COMMANDS[b"PUBLISH"]
 _FINAL_FAILURES: Final = (errors.Failure.TIMEOUT, errors.Failure.UNAVAILABLE)
 
 
@@ -66,7 +65,7 @@ class Unit(msgspec.Struct, eq=False):
 
     @property
     def has_message(self) -> bool:
-        return any(request.spec is PUBLISH for request in self.requests)
+        return any(request.spec.name == "publish" for request in self.requests)
 
     @property
     def is_write(self) -> bool:
@@ -75,7 +74,9 @@ class Unit(msgspec.Struct, eq=False):
     @property
     def commits_message(self) -> bool:
         """Whether it has a write and a message. The shard sends that, because this node may fail after the commit."""
-        return bool(self.enclosing) and any(request.spec is PUBLISH for request in self.requests) and self.is_write
+        return (
+            bool(self.enclosing) and any(request.spec.name == "publish" for request in self.requests) and self.is_write
+        )
 
     @property
     def is_local_read(self) -> bool:
@@ -195,7 +196,7 @@ class MergedPipeline:
         index = 0
         for unit in units:
             for request in unit.requests:
-                if request.spec is PUBLISH:
+                if request.spec.name == "publish":
                     waiting.append((index, request.args))
                 index += request.spec.kind == "data"
             if waiting and self._must_follow_messages(unit):
@@ -250,7 +251,7 @@ def _by_unit(
     """Yields each unit that has run, with its replies. Those that are left to this node are None."""
     for unit in units:
         own = [
-            next(replies) if spec.kind == "data" else next(counts, None) if spec is PUBLISH else None
+            next(replies) if spec.kind == "data" else next(counts, None) if spec.name == "publish" else None
             for spec in (request.spec for request in unit.requests)
         ]
         if any(map(is_not_run, own)):
