@@ -27,7 +27,7 @@ def _ignore_notices(replace: Replace, where: Callable[[TermNotice], object]) -> 
             original(self, notice)
 
 
-@mutation("subscribers stay connected after a gap", **_only("cut", "heal", "kill", "start"))
+@mutation("subscribers stay connected after a gap", seed=2, **_only("cut", "heal", "kill", "start"))
 def subscribers_stay_connected(replace: Replace) -> None:
     replace(Channels, "disconnect_all", lambda _self: 0)
 
