@@ -268,14 +268,13 @@ def test_a_message_follows_earlier_effects_and_precedes_the_later_ones_of_its_tr
         ("102", Cause.PAUSE, "b", False),
         ("102", Cause.CLOSED_LINK, "b", False),
         ("102", Cause.LEADER_CHANGE, "b", True),
-        ("12", Cause.CLOSED_LINK, "a", True),
+        ("12", Cause.CLOSED_LINK, "a", False),
         ("02", Cause.SLOW_LINK, "a", False),
-        ("", Cause.CLOSED_LINK, "a", True),
-        ("", Cause.CLOSED_LINK, "c", False),
+        ("", Cause.CLOSED_LINK, "a", False),
         ("01", Cause.PAUSE, "a", False),
     ],
 )
-def test_a_late_or_lost_push_needs_a_matching_fault_on_its_way(world, order, cause, node, is_excused):
+def test_a_late_push_needs_a_matching_fault_on_its_way_and_a_lost_one_a_disconnect(world, order, cause, node, is_excused):
     """Node b sends two notifications of one slot, and then a message, to node a."""
     world.excuses.note(cause, 10, node)
     actions = [Action(b"k", slot, request, "applied") for request, slot in enumerate((0, 0, None))]
