@@ -55,6 +55,7 @@ def lose_responses(sim, act):
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crash", "transfer"])
 @pytest.mark.parametrize("name", "bd")
 def test_every_kind_of_pop_survives_a_change_of_leader(name, fault):

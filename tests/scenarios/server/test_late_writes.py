@@ -3,6 +3,7 @@
 import pytest
 
 from respkv.raft.messages import ACK
+from respkv.shard.pipeline import fences
 from respkv.shard.protocol.messages import FORWARD
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
@@ -54,6 +55,7 @@ def overwrite(sim, first, second, leader, *, reconnects=False):
     assert sim.call("b", f"GET {client.key}") == b"new"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reconnects", [False, True])
 @pytest.mark.parametrize(("single", "across"), list(zip(ON_ITS_SHARD, ACROSS_SHARDS, strict=True)))
 def test_a_late_write_overwrites_nothing_that_went_through_another_shard(single, across, reconnects):
@@ -135,3 +137,25 @@ def test_without_ordered_pipelines_only_a_write_that_could_be_overwritten_is_ref
         assert client.write(ON_ITS_SHARD["plain"], "old") == "TIMEOUT"
         assert client.write(["SET {other} {value}"], "new") == b"OK"
         assert client.write(["EVAL redis.call('SET','{key}',1) 1 " + sim.keys_of_shard(0)[0]], "") == "CLUSTERDOWN"
+
+
+def test_a_fence_with_too_many_keys_covers_all(monkeypatch):
+    monkeypatch.setattr(fences, "KEYS_MAX", 1)
+    with cluster() as sim:
+        client, _late = Client(sim), sim.hold_from(FORWARD, "c", "b")
+        assert client.write([f"SET {key} old" for key in sim.keys_of_shard(1, 3)[::-1]], "") == "TIMEOUT"
+        assert Client(sim).write(ACROSS_SHARDS["command"], "new") == "CLUSTERDOWN"
+
+
+@pytest.mark.slow
+def test_a_fence_neither_delays_the_removal_of_its_shard_nor_outlasts_it():
+    with cluster() as sim:
+        client, late = Client(sim), sim.hold(FORWARD, sources="c", where=lambda message: message[1] == 1)
+        assert client.write(ON_ITS_SHARD["plain"], "old") == "TIMEOUT"
+        sim.operate("REMOVE-SHARD 1", wait=False)
+        sim.run_until(lambda: sim.handle("c", 1).leadership.is_shard_removed, "the shard is removed", 30)
+        sim.run(0.2)
+        assert client.write(ON_ITS_SHARD["plain"], "new") == b"OK"
+        late.release()
+        sim.run(0.5)
+        assert sim.call("b", f"GET {client.key}") == b"new"
