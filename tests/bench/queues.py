@@ -13,7 +13,7 @@ import hiredis
 
 from tests.bench.peers import Target, start_respkv_cluster, start_respkv_single
 from tests.bench.processes import cpu_seconds
-from tests.bench.wire import HOST, ServerError, ask_info, fields
+from tests.bench.wire import HOST, ServerError, log_entries
 
 QUEUES = ("queue:critical", "queue:default", "queue:low")  # one on each of three shards
 IDLE_WORKERS = 200
@@ -70,12 +70,9 @@ def _blocked(ports: range, count: int, timeout_s: int) -> Iterator[Workers]:
 
 
 def _cost(target: Target, work: Callable[[], None]) -> Cost:
-    def entries() -> int:
-        return sum(int(fields(line).get("last", 0)) for line in ask_info(target.port, "raft").values())
-
-    first, began, cpu_s = entries(), time.monotonic(), cpu_seconds(target.processes)
+    first, began, cpu_s = log_entries(target.port), time.monotonic(), cpu_seconds(target.processes)
     work()
-    return Cost(time.monotonic() - began, cpu_seconds(target.processes) - cpu_s, entries() - first)
+    return Cost(time.monotonic() - began, cpu_seconds(target.processes) - cpu_s, log_entries(target.port) - first)
 
 
 def _push_jobs(port: int, workers: Workers, queue: str, count: int) -> None:

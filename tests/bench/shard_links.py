@@ -1,14 +1,16 @@
-"""What three shards cost a program without hash tags, when the links between the nodes are delayed.
+"""What three shards cost a program for one Redis, when the links between the nodes are delayed.
 
 Three clusters of three nodes take each workload in turn: one shard, three shards whose leaders stay apart, and three
 shards with default leader placement. All clients connect to n1, which leads shard 0. The last cluster has short
 placement delays, and gets the workload before each run until its leaders are together, or for `SETTLE_S`.
+Log entries per operation, in all shards, show how well commands share commits. They vary less than the rates.
 
 A second table shows what it costs to have the leaders together: single-key commands from clients of all nodes. Nodes
 that share cores hide that cost in their throughput, so it also has the capacity, as `tests.bench.scaling` defines it.
 """
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -20,7 +22,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
-from tests.bench import peers
+from tests.bench import peers, shared_connection
 from tests.bench.delayed_links import DELAYED_HOST
 from tests.bench.driver import Sample
 from tests.bench.jobs.runner import find_program
@@ -29,7 +31,7 @@ from tests.bench.plan import COMMANDS
 from tests.bench.processes import PeerError, cpu_seconds
 from tests.bench.runs import Bench
 from tests.bench.sharding import JOB_CLIENTS, SHARDS, Case, alternate, format_spread, markdown, ratios
-from tests.bench.wire import HOST, ServerError, ask, fill_keys
+from tests.bench.wire import HOST, ServerError, ask, fill_keys, log_entries
 from tests.support.cluster import POLL_S
 
 SCRIPT_KEYS = 1000
@@ -52,7 +54,7 @@ _QUEUE_KEYS = ("id", "meta", "wait", "active", "done", "events")
 _QUEUE_PRELUDE = f"local {', '.join(_QUEUE_KEYS)} = unpack(KEYS)"
 SCRIPTS = {
     "add": f"""{_QUEUE_PRELUDE}
-        local job = 'queue:job:' .. redis.call('INCR', id)
+        local job = id .. ':' .. redis.call('INCR', id)
         redis.call('HGET', meta, 'paused')
         assert(redis.call('EXISTS', job) == 0)
         redis.call('HSET', job, 'data', ARGV[1], 'attempts', 0)
@@ -80,22 +82,37 @@ SCRIPTS = {
 
 def _evalsha(script: str, *keys: str) -> str:
     digest = sha1(SCRIPTS[script].encode(), usedforsecurity=False).hexdigest()
-    return " ".join(["EVALSHA", digest, str(len(keys)), *(f"queue:{key}" for key in keys)])
+    return " ".join(["EVALSHA", digest, str(len(keys)), *keys])
+
+
+def _job(prefix: str) -> str:
+    keys = [f"{prefix}:{key}" for key in _QUEUE_KEYS]
+    return f"{_evalsha('add', *keys)} %v ; {_evalsha('finish', *keys)}"
 
 
 @dataclass(frozen=True)
 class Workload:
-    """`command` is an operation of the load generator, or empty for BullMQ. Each of `clients` gives one row."""
+    """`command` is an operation of the load generator, or empty for BullMQ. Each of `clients` gives one row.
+
+    Attributes:
+        is_shared: the clients of `command` share one connection. Its only placeholder is then `%v`.
+        prefix: that of BullMQ's keys.
+    """
 
     title: str
     command: str
     clients: tuple[int, ...] = (1, 16)
+    is_shared: bool = False
+    prefix: str = "bull"
 
 
 WORKLOADS = {
     "bullmq": Workload("BullMQ, jobs", "", (JOB_CLIENTS,)),
-    "queue": Workload(
-        "A job in two scripts", f"{_evalsha('add', *_QUEUE_KEYS)} %v ; {_evalsha('finish', *_QUEUE_KEYS)}"
+    "bullmq-tagged": Workload("BullMQ with a hash tag, jobs", "", (JOB_CLIENTS,), prefix="{bull}"),
+    "queue": Workload("A job in two scripts", _job("queue")),
+    "shared": Workload("A job in two scripts, on one connection", _job("queue"), (16,), is_shared=True),
+    "shared-tagged": Workload(
+        "A job in two scripts with a hash tag, on one connection", _job("{queue}"), (16,), is_shared=True
     ),
     "script": Workload(f"A script that reads {SCRIPT_KEYS:,} keys", _evalsha("read"), (1,)),
     "multi": Workload(
@@ -144,7 +161,7 @@ class ShardLinksBench:
 
     def tables(self, parts: list[str]) -> Iterator[str]:
         """Measures `parts`, and yields each table when it is complete. Raises PeerError, ServerError or DriverError."""
-        if "bullmq" in parts:
+        if any(part.startswith("bullmq") for part in parts):
             find_program("bullmq", self.tools)  # fails before any server has started
         with self._started(SHARDS, **peers.FIXED_LEADERS) as apart:
             if workloads := [WORKLOADS[part] for part in parts if part in WORKLOADS]:
@@ -177,10 +194,18 @@ class ShardLinksBench:
             rows = [self._row(targets, workload, clients) for workload in workloads for clients in workload.clients]
             self.problems.update(f"{ONE_SHARD}: {problem}" for problem in unsharded.problems())
         title = f"Operations per second on {self.delay_ms:g} ms links, and one shard's rate divided by that of three"
-        return markdown(title, ["Workload", "Clients", *targets, "Runs that ended with the leaders together"], rows)
+        columns = [*targets, "Log entries per operation, in that order", "Runs that ended with the leaders together"]
+        return markdown(title, ["Workload", "Clients", *columns], rows)
 
     def _row(self, targets: Mapping[str, Target], workload: Workload, clients: int) -> list[str]:
         together: list[bool] = []
+        entries = Counter[str]()
+
+        def measure(name: str, run: Run) -> Sample:
+            before = log_entries(targets[name].port)
+            sample = run(self.bench.load.seconds)
+            entries[name] += log_entries(targets[name].port) - before
+            return sample
 
         def run_when_settled(run: Run) -> Sample:
             deadline = time.monotonic() + SETTLE_S
@@ -189,27 +214,35 @@ class ShardLinksBench:
                     self.problems.add(f"{DEFAULT}: {settling.first_error}")
                 if _are_together(targets[DEFAULT]) or time.monotonic() > deadline:
                     break
-            sample = run(self.bench.load.seconds)
+            sample = measure(DEFAULT, run)
             together.append(_are_together(targets[DEFAULT]))
             return sample
 
         with ExitStack() as programs:
             runs = {name: self._runner(programs, target, workload, clients) for name, target in targets.items()}
-            cases: dict[str, Case] = {name: partial(run, self.bench.load.seconds) for name, run in runs.items()}
+            cases: dict[str, Case] = {name: partial(measure, name, run) for name, run in runs.items()}
             cases[DEFAULT] = partial(run_when_settled, runs[DEFAULT])
             samples = alternate(self.bench, cases, self.rounds, self.problems)
         cells = [
             f"{_rate(samples[name])} ({median(ratios(samples[ONE_SHARD], samples[name], 'rps')):.1f})"
             for name in (APART, DEFAULT)
         ]
+        cells.append(
+            " / ".join(f"{entries[name] / sum(each.commands for each in samples[name]):.2f}" for name in targets)
+        )
         return [workload.title, str(clients), _rate(samples[ONE_SHARD]), *cells, f"{sum(together)} of {len(together)}"]
 
     def _runner(self, programs: ExitStack, target: Target, workload: Workload, clients: int) -> Run:
         """Returns a function that runs `workload`, after warming it up. `programs` ends BullMQ."""
         run: Run = partial(self._run_command, target, workload.command, clients)
-        if not workload.command:
+        if workload.is_shared:
+            command = workload.command.replace("%v", "v" * self.bench.load.value_bytes)
+            run = partial(shared_connection.run, target.port, [step.split() for step in command.split(" ; ")], clients)
+        elif not workload.command:
+            program = find_program("bullmq", self.tools)
+            program = replace(program, variables=program.variables | {"BULLMQ_PREFIX": workload.prefix})
             log = self.bench.directory.with_name(f"bullmq-{target.port}.log")
-            queue = programs.enter_context(find_program("bullmq", self.tools).started(target.port, clients, log))
+            queue = programs.enter_context(program.started(target.port, clients, log))
             run = partial(queue.run, servers=target.processes)
         run(WARM_UP_S)
         return run

@@ -43,6 +43,11 @@ def ask_info(port: int, section: str) -> dict[str, str]:
     return dict(line.split(":", 1) for line in lines if ":" in line and not line.startswith("#"))
 
 
+def log_entries(port: int) -> int:
+    """Returns the sum of the last log indexes of a node's replicas."""
+    return sum(int(fields(line).get("last", 0)) for line in ask_info(port, "raft").values())
+
+
 def fill_keys(port: int, numbers: Sequence[int], value_bytes: int, prefix: str = "key:") -> None:
     """Sets the keys with these numbers, using load.c's key names. Raises ServerError."""
     value = "x" * value_bytes
