@@ -1,8 +1,9 @@
-"""The client name of the connections on which the tools inspect a cluster. A node imports it without the client.
-
-`strict-standalone` does not apply to these connections, and `respkv top` and the dashboard hide their slow log entries.
-"""
+"""The client names by which a node recognizes the connections of the tools. It imports them without the client."""
 
 from typing import Final
 
 CLIENT_NAME: Final = "respkv-overview"
+"""For inspecting a cluster. `strict-standalone` does not apply, and `respkv top` and the dashboard hide its slow log
+entries."""
+BULK_CLIENT_NAME: Final = "respkv-bulk"
+"""For copying and comparing keys. `ordered-pipelines` does not apply, so the shards work on a pipeline in parallel."""

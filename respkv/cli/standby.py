@@ -42,6 +42,7 @@ class _Nodes:
                 raise ClientError(node.error or f"{address} is not a node of the standby; check --url")
             self._members.append(address)
         link = Pipeline(address)
+        link.waive_order()  # each update is one transaction
         log.get_logger().info("standby_connected", address=str(address))
         return link
 

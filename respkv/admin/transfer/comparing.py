@@ -67,7 +67,10 @@ def _differences(
 ) -> Iterator[tuple[int, bytes, str]]:
     counts, done = [databases(source, only_database) for source in sources], 0
     total = sum(sum(each.values()) for each in counts)
-    for database in sorted(databases(target, only_database).keys() | {number for each in counts for number in each}):
+    numbers = databases(target, only_database).keys() | {number for each in counts for number in each}
+    for server in (*sources, target):
+        server.waive_order()
+    for database in sorted(numbers):
         holding = [source for source, count in zip(sources, counts, strict=True) if database in count]
         for source in holding:  # the others may not even have this database
             source.call("SELECT", str(database))

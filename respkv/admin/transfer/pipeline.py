@@ -9,6 +9,7 @@ from typing import Any, Final
 import hiredis
 
 from respkv.admin.client import Address, Client, ClientError, encoded, error_code, is_transient
+from respkv.admin.client_name import BULK_CLIENT_NAME
 from respkv.errors import KnownError
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
@@ -27,6 +28,15 @@ class Pipeline(Client):
 
     def __init__(self, address: Address) -> None:
         super().__init__(address, TIMEOUT_S)
+
+    def waive_order(self) -> None:
+        """Lets respkv execute pipelined commands on different shards in any order. Other servers may refuse that."""
+        try:
+            self._call_server("HELLO", "2", "SETNAME", BULK_CLIENT_NAME)  # no ACL rule can deny HELLO
+        except ClientError as error:
+            if not error.code:
+                raise
+            self._hint = f" after `{error}`"  # the server may have refused the whole connection
 
     def ask(self, commands: Sequence[Sequence[Any]]) -> list[Any]:
         """Sends the commands and returns their replies. Error replies are returned as `hiredis.ReplyError`."""

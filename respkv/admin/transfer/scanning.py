@@ -124,6 +124,7 @@ def _scan(masters: Sequence[Address], on_progress: OnProgress, only_database: in
         with ReadingPipeline(master) as server:
             reply = server.ask([("PEXPIRETIME", "")])[0]
             has_expiretime = not is_unknown_command(reply) and error_code(reply) != "NOPERM"
+            server.waive_order()
             for database in sorted(numbers):
                 if database:  # some services refuse SELECT
                     server.call("SELECT", str(database))

@@ -117,6 +117,7 @@ class Target(Generic[T]):
     """Sends commands in pipelined batches to any one of `nodes`. Every method may raise ClientError.
 
     The next batch is sent before the replies to the previous one are read. Each command has a tag of type `T`.
+    Commands in flight keep their order only if they share a key.
     """
 
     def __init__(self, nodes: Sequence[Address], tunables: Tunables) -> None:
@@ -132,6 +133,7 @@ class Target(Generic[T]):
             try:
                 self._link = Pipeline(next(self._nodes))
                 self._link.call("DBSIZE")  # succeeds once every shard has a leader
+                self._link.waive_order()
                 break
             except ClientError as error:
                 if time.monotonic() > deadline or not is_transient(error):
