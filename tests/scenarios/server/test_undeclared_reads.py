@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
+from respkv.keyspace.keys import Keys
+from respkv.keyspace.values import ChangeInFlight
 from respkv.server.events.peer_messages import CHANGED, SCRIPT_READ
 from respkv.shard.protocol.messages import READ_DONE
 from tests.scenarios.server.pushes import invalidation, is_silent, tracking
@@ -172,11 +176,13 @@ def test_a_noloop_clients_own_write_leaves_the_key_tracked():
         assert client.reply() == invalidation("k")
 
 
-def test_a_read_that_is_repeated_later_does_not_put_its_mark_on_another_clients_write():
+def test_a_postponed_read_does_not_put_its_mark_on_another_clients_write():
     with Sim(nodes=1) as sim:
         client, writer = tracking(sim, "a", "k", mode="ON NOLOOP"), sim.connect("a")
-        writer("SET expiring 1 PX 5")
-        sim.run(0.006)
-        writer.send("INCR k")
-        client.send("MULTI", "GET expiring", "EXEC", "KEYS *")
-        assert invalidation("k") in client.replies(5)
+        with patch.object(Keys, "__len__", side_effect=ChangeInFlight):
+            client.send("DBSIZE")
+            sim.run(0.01)
+        writer("INCR k")
+        assert client.reply() == 0
+        assert not is_silent(client, 0.2)
+        assert client.reply() == invalidation("k")
