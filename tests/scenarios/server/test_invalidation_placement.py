@@ -81,7 +81,7 @@ def test_an_invalidation_passes_a_refused_command(refused):
     ("first", "second"), [([], ["MULTI x", "GET {}", "DISCARD"]), (["MULTI", "GET {}"], ["MULTI", "EXEC"])]
 )
 def test_an_invalidation_follows_the_old_value_despite_a_refused_multi(first, second):
-    with Sim(shards=2) as sim:
+    with Sim(shards=2, ordered_pipelines=False) as sim:
         (key,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
         sim.call("a", f"SET {key} old")
         client, commits = tracking(sim, "a"), sim.hold(ACK, targets="b")
@@ -202,7 +202,7 @@ def test_a_transaction_that_reads_what_it_has_written_gets_the_invalidation_afte
 
 @pytest.mark.parametrize("mode", ["ON", "ON BCAST"])
 def test_an_invalidation_follows_an_old_value_whose_reply_waits_for_another_shard(mode):
-    with Sim(shards=2) as sim:
+    with Sim(shards=2, ordered_pipelines=False) as sim:
         (key,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
         sim.call("a", f"SET {key} old")
         client = tracking(sim, "a", mode=f"{mode} PREFIX {key}" if "BCAST" in mode else mode)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
+from respkv.cluster.map import NEWEST_VERSION
+from respkv.peers.messages import Greeting
 from respkv.raft.messages import ACK
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.executions import slow_scripts
 from tests.sim.mutations import finds
+from tests.sim.peers import SimLink
 
 COUNT = "for _, key in ipairs(KEYS) do redis.call('INCR', key) end return redis.call('GET', ARGV[1] or KEYS[1])"
 PUSH = "return redis.call('RPUSH', KEYS[#KEYS], ARGV[1])"
@@ -86,6 +91,28 @@ def test_one_shard_puts_messages_among_notifications_in_one_commit(nodes):
         assert log_entries(sim) - before == 1
         expected = [each for n in range(20) for each in (b"key%d" % n, b"%d" % n)]
         assert [message[2] for message in subscriber.replies(40)] == expected
+
+
+def test_beside_a_node_of_the_previous_release_only_single_shard_commands_are_merged():
+    greeting = Greeting(NEWEST_VERSION, protocol=4)
+    with Sim(shards=3) as sim, sim.connect("c") as client, patch.object(SimLink, "greeting", greeting):
+        for name, is_merged in (("commands", True), ("transactions", False), ("scripts", False)):
+            before = log_entries(sim)
+            client.pipeline(*(command for n in range(20) for command in WRITES[name](n)))
+            assert (log_entries(sim) - before <= 5) == is_merged, name
+
+
+def test_a_slow_reader_gets_all_large_replies_without_their_being_held():
+    tunables = Tunables(reply_part_bytes_max=256 << 10, reply_memory_bytes=4 << 20)
+    with Sim(shards=3, tunables=tunables) as sim, sim.connect("c") as client:
+        keys, value = keys_on(sim, [0, 1, 2]), b"x" * 100_000
+        client.pipeline(*(["SET", key, value] for key in keys))
+        client.socket.stop_reading()
+        client.send(*(f"GET {key}" for key in keys * 30))
+        sim.run(0.5)
+        assert 0 < client.socket.protocol.undelivered_bytes < 3 << 20
+        client.socket.resume_reading()
+        assert client.replies(90) == [value] * 90
 
 
 def test_a_client_without_replies_shares_its_commits():

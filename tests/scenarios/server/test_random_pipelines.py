@@ -13,6 +13,11 @@ from tests.support.seeds import seeds
 PIPELINES = 12
 
 
+def on_one_shard(seed: int, count: int) -> list:
+    with Sim(nodes=1) as sim:
+        return transcript(seed, count, partial(sim.connect, "a"), sim.run_until)
+
+
 def on_three_shards(seed: int, count: int) -> list:
     """The seed also chooses the client's node, whether the leaders share a node, and whether writes are reported."""
     with Sim(shards=3, seed=seed, notify_keyspace_events="EA" if seed % 5 == 1 else "") as sim:
@@ -23,7 +28,5 @@ def on_three_shards(seed: int, count: int) -> list:
 
 @pytest.mark.parametrize("seed", seeds(2, 30))
 def test_three_shards_answer_a_pipeline_as_one_does(seed):
-    with Sim(nodes=1) as sim:
-        expected = transcript(seed, PIPELINES, partial(sim.connect, "a"), sim.run_until)
-    for found, wanted in zip(on_three_shards(seed, PIPELINES), expected, strict=True):
+    for found, wanted in zip(on_three_shards(seed, PIPELINES), on_one_shard(seed, PIPELINES), strict=True):
         assert found == wanted

@@ -1,0 +1,28 @@
+"""Pipelines give the replies of a single node, whichever release leads shard 0 and the other shards."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+from tests.released.version import CURRENT, Program, cluster
+from tests.scenarios.server.test_random_pipelines import on_one_shard
+from tests.support.cluster import STABLE_LEADERS, wait_until
+from tests.support.random_pipelines import transcript
+from tests.support.wire import Wire
+
+PIPELINES = 10
+
+
+def test_random_pipelines_in_a_mixed_cluster(released: Program, tmp_path: Path) -> None:
+    released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
+    with cluster(tmp_path / "data", released, start=False, **STABLE_LEADERS) as nodes:
+        _, current, _ = nodes.nodes
+        CURRENT.run(current)
+        nodes.start()
+        nodes.wait_preferred_leaders()
+        for seed in range(2):
+            found = transcript(seed, PIPELINES, partial(Wire, current.port), wait_until)
+            assert found == on_one_shard(seed, PIPELINES)
+            current.call("FLUSHALL")
+            nodes.transfer_leadership(current)
