@@ -23,6 +23,7 @@ engines = pytest.mark.parametrize("engine", ["bitcask", pytest.param("rocksdb", 
 def cold_cluster(engine="bitcask", nodes=1, shards=1, **options):
     with Sim(nodes=nodes, shards=shards, engine=engine, tunables=Tunables(page_items_max=4), **options) as sim:
         sim.connect("a").pipeline(*(f"SET {key} {key[1:]}" for key in KEYS))
+        sim.run(0.1)  # several shards apply the pipeline after its replies
         cold.set_latency(sim, LATENCY_S)
         evict(sim)
         yield sim
