@@ -103,9 +103,10 @@ class GapDetector(Service):
             asyncio.get_running_loop().call_soon(self._check_notice, notice)  # a disconnect must not reenter Raft
 
     def _numbers(self) -> dict[str, int]:
-        return self._known | {self._node: self._peer_messages.number}
+        return self._known | {self._node: max(self._peer_messages.number, self._known.get(self._node, 0))}
 
     def link_up(self, peer: str) -> None:
+        self._check_number(peer, self._known.get(peer, 0))  # a new process does not know its predecessor's yet
         self._messenger.send(peer, MessageNumbers(0, self._numbers()))
         for (node, shard), term in self._terms.items():
             if node == self._node and self._handles[shard].leads:

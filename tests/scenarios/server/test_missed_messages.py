@@ -159,6 +159,35 @@ def test_a_publishers_node_that_dies_before_its_link_returns_disconnects_the_sub
         assert is_disconnected(sim, subscriber)
 
 
+def test_a_new_process_does_not_hide_the_message_that_its_predecessor_has_lost():
+    with Sim() as sim:
+        subscriber, link = subscribe(sim, "c"), sim.hold(sources="b", targets="c")
+        assert sim.call("b", "PUBLISH news 1") == 0
+        link.discard()
+        sim.run(0.15)
+        sim.restart("b")
+        sim.run_until(lambda: "c" in sim["b"].core.peers.links)
+        sim.send("b", "PUBLISH news 2")
+        assert is_disconnected(sim, subscriber)
+        assert not subscriber.has_reply
+
+
+def test_the_numbers_of_earlier_processes_cause_no_disconnect_later():
+    with Sim() as sim:
+        sim.call("b", "PUBLISH news 1")
+        for name in "bc":
+            sim.run(0.2)
+            sim.kill(name)
+            sim.start(name)
+        late = sim.hold(MESSAGE_NUMBERS, sources="a", targets="c")
+        sim.wait_caught_up()
+        late.release()
+        sim.run(0.3)
+        subscriber = subscribe(sim, "c")
+        sim.kill("b")
+        assert not is_disconnected(sim, subscriber)
+
+
 def test_a_message_in_flight_on_a_link_that_is_replaced_disconnects_the_subscribers():
     with Sim() as sim:
         subscriber = subscribe(sim, "c")
