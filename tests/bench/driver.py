@@ -75,6 +75,7 @@ class Sample:
     misses: int = 0
     short_waits: int = 0
     setup_cpu_s: float = 0.0
+    log_entries: int = 0
 
     def problems(self) -> list[str]:
         """Returns the reasons why the sample is unreliable; empty for a clean run."""

@@ -10,7 +10,6 @@ that share cores hide that cost in their throughput, so it also has the capacity
 """
 
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -97,6 +96,7 @@ class Workload:
     Attributes:
         is_shared: the clients of `command` share one connection. Its only placeholder is then `%v`.
         prefix: that of BullMQ's keys.
+        has_backlog: BullMQ's worker takes jobs that were queued before the run.
     """
 
     title: str
@@ -104,11 +104,16 @@ class Workload:
     clients: tuple[int, ...] = (1, 16)
     is_shared: bool = False
     prefix: str = "bull"
+    has_backlog: bool = False
 
 
 WORKLOADS = {
     "bullmq": Workload("BullMQ, jobs", "", (JOB_CLIENTS,)),
     "bullmq-tagged": Workload("BullMQ with a hash tag, jobs", "", (JOB_CLIENTS,), prefix="{bull}"),
+    "bullmq-backlog": Workload("BullMQ, a backlog", "", (10,), has_backlog=True),
+    "bullmq-backlog-tagged": Workload(
+        "BullMQ with a hash tag, a backlog", "", (10,), prefix="{bull}", has_backlog=True
+    ),
     "queue": Workload("A job in two scripts", _job("queue")),
     "shared": Workload("A job in two scripts, on one connection", _job("queue"), (16,), is_shared=True),
     "shared-tagged": Workload(
@@ -137,6 +142,10 @@ def _are_together(target: Target) -> bool:
             return len(set(peers.find_leaders(ports, SHARDS).values())) == 1
         time.sleep(POLL_S)
     raise PeerError(f"a shard had no leader for {TRANSFER_S:.0f} s")
+
+
+def _entries(samples: list[Sample]) -> str:
+    return f"{sum(each.log_entries for each in samples) / sum(each.commands for each in samples):.2f}"
 
 
 def _rate(samples: list[Sample]) -> str:
@@ -199,13 +208,6 @@ class ShardLinksBench:
 
     def _row(self, targets: Mapping[str, Target], workload: Workload, clients: int) -> list[str]:
         together: list[bool] = []
-        entries = Counter[str]()
-
-        def measure(name: str, run: Run) -> Sample:
-            before = log_entries(targets[name].port)
-            sample = run(self.bench.load.seconds)
-            entries[name] += log_entries(targets[name].port) - before
-            return sample
 
         def run_when_settled(run: Run) -> Sample:
             deadline = time.monotonic() + SETTLE_S
@@ -214,22 +216,20 @@ class ShardLinksBench:
                     self.problems.add(f"{DEFAULT}: {settling.first_error}")
                 if _are_together(targets[DEFAULT]) or time.monotonic() > deadline:
                     break
-            sample = measure(DEFAULT, run)
+            sample = run(self.bench.load.seconds)
             together.append(_are_together(targets[DEFAULT]))
             return sample
 
         with ExitStack() as programs:
             runs = {name: self._runner(programs, target, workload, clients) for name, target in targets.items()}
-            cases: dict[str, Case] = {name: partial(measure, name, run) for name, run in runs.items()}
+            cases: dict[str, Case] = {name: partial(run, self.bench.load.seconds) for name, run in runs.items()}
             cases[DEFAULT] = partial(run_when_settled, runs[DEFAULT])
             samples = alternate(self.bench, cases, self.rounds, self.problems)
         cells = [
             f"{_rate(samples[name])} ({median(ratios(samples[ONE_SHARD], samples[name], 'rps')):.1f})"
             for name in (APART, DEFAULT)
         ]
-        cells.append(
-            " / ".join(f"{entries[name] / sum(each.commands for each in samples[name]):.2f}" for name in targets)
-        )
+        cells.append(" / ".join(_entries(samples[name]) for name in targets))
         return [workload.title, str(clients), _rate(samples[ONE_SHARD]), *cells, f"{sum(together)} of {len(together)}"]
 
     def _runner(self, programs: ExitStack, target: Target, workload: Workload, clients: int) -> Run:
@@ -244,8 +244,15 @@ class ShardLinksBench:
             log = self.bench.directory.with_name(f"bullmq-{target.port}.log")
             queue = programs.enter_context(program.started(target.port, clients, log))
             run = partial(queue.run, servers=target.processes)
-        run(WARM_UP_S)
-        return run
+
+        def run_and_count(seconds: float) -> Sample:
+            if workload.has_backlog:
+                queue.fill()
+            before = log_entries(target.port)
+            return replace(run(seconds), log_entries=log_entries(target.port) - before)
+
+        run_and_count(WARM_UP_S)
+        return run_and_count
 
     def _run_command(self, target: Target, command: str, clients: int, seconds: float) -> Sample:
         load = replace(self.bench.load, command=command, connections=clients, seconds=seconds)

@@ -3,6 +3,8 @@
 // Each client adds a job to one shared Queue and waits until the Worker has completed it. The Worker runs in this
 // process, with one slot per client. The input and output are described in __init__.py. The environment variable
 // BULLMQ_PREFIX replaces the default key prefix, for example with a hash tag.
+//
+// The input line `fill` queues a backlog, and is answered with an empty line. The next run only works it off.
 const { createInterface } = require("node:readline");
 const { Queue, Worker } = require("bullmq");
 const { version } = require("bullmq/package.json");
@@ -10,6 +12,7 @@ const { version } = require("bullmq/package.json");
 const [port, clients] = process.argv.slice(2).map(Number);
 const PAYLOAD = "x".repeat(64);
 const KEPT_JOBS = 1000;
+const BACKLOG_JOBS = 200;
 
 function fail(error) {
   console.error(`BullMQ: ${error.message}`);
@@ -42,9 +45,30 @@ async function main() {
     return latencies;
   }
 
+  async function fill() {
+    await worker.pause();
+    const job = { name: "length", data: { client: "backlog", payload: PAYLOAD } };
+    for (let added = 0; added < BACKLOG_JOBS; added += 20) await queue.addBulk(Array(20).fill(job));
+  }
+
+  /** Returns when each job of the backlog was completed, in ms from now. */
+  function drain() {
+    const began = performance.now();
+    const latencies = [];
+    return new Promise((resolve) => {
+      waiters.set("backlog", () => latencies.push(performance.now() - began) === BACKLOG_JOBS && resolve(latencies));
+      worker.resume();
+    });
+  }
+
   console.log(version);
-  for await (const seconds of createInterface({ input: process.stdin })) {
-    console.log(JSON.stringify(await run(Number(seconds))));
+  for await (const line of createInterface({ input: process.stdin })) {
+    if (line === "fill") {
+      await fill();
+      console.log();
+    } else {
+      console.log(JSON.stringify(await (worker.isPaused() ? drain() : run(Number(line)))));
+    }
   }
   await Promise.all([worker.close(), queue.close()]);
 }

@@ -47,6 +47,13 @@ class RunningProgram:
             server_cpu_us=(cpu_seconds(servers) - server_began) / jobs * 1e6,
         )
 
+    def fill(self) -> None:
+        """Makes BullMQ queue a backlog. Its next run then only works that off, however long it takes."""
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):
+            os.write(self._process.stdin.fileno(), b"fill\n")
+        self._read_line(GRACE_S)
+
     def _read_line(self, timeout_s: float) -> str:
         assert self._process.stdout is not None
         watchdog = threading.Timer(timeout_s, _kill_group, [self._process])
