@@ -32,6 +32,7 @@ SYSTEM_OP: Final = b"\0system"
 REFUSED_OP: Final = b"\0refused"
 TRANSACTIONS: Final = (EXEC_OP, CROSS_OP, STAMPED_OP)
 """The operations whose argument is an encoded MULTI/EXEC transaction: its watched keys and its commands."""
+_MAY_SPAN_SHARDS: Final = frozenset((CROSS_OP, STAMPED_OP, BY_OP))
 LOGGED_OPS: Final = frozenset((STAGE_OP, SLOTS_OP, SYSTEM_OP, OUTCOME_OP))
 """These always get a log entry: they change the leader's memory, or their protocols rely on their place in the log."""
 AHEAD_OPS: Final = frozenset(
@@ -273,3 +274,9 @@ def lookup_keys(spec: Spec, args: list[bytes]) -> Sequence[bytes]:
     if spec.is_readonly:
         return spec_keys(spec, args)
     return [args[at] for at, access in keys_and_access(spec, args) if access[0] == "RO"]
+
+
+def count_enclosed(commands: list[list[bytes]]) -> int:
+    """Counts the client commands after the first in each cross-shard read or transaction among valid `commands`."""
+    found = [command_of(args)[1] for args in commands if args[0] in _MAY_SPAN_SHARDS]
+    return sum(max(len(transaction_of(args).commands) - 1, 0) for args in found if args[0] in (CROSS_OP, STAMPED_OP))
