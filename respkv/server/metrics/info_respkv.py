@@ -39,6 +39,7 @@ from respkv.server.metrics.cold_reads import cold_read_fields
 from respkv.server.metrics.counters import MIGRATION_COUNTERS, cross_shard_fields
 from respkv.server.metrics.shortages import rejecting_resources, shortage_fields
 from respkv.server.metrics.sources import MetricSources
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.replica.replica import Replica
 from respkv.storage.engine import Statistics
 
@@ -145,12 +146,15 @@ def respkv(sources: MetricSources) -> Fields:
 
 def _busy_shards(sources: MetricSources) -> list[int]:
     """Returns the shards that the rounds of this node, as the coordinator, use enough to attract their leaders."""
+    if (home := sources.handles[COORDINATOR_SHARD].group) is None:
+        return []
+    round_trip_s = max(map(home.replicator.shortest_round_trip_s, home.configuration.voters), default=0.0)
     handles = (sources.handles[shard.id] for shard in sources.router.topology.live_shards)
     return [
         handle.shard
         for handle in handles
         if handle.round_load.coordinator == sources.node
-        and handle.round_load.per_s(handle.clock.now()) >= handle.tunables.placement_busy_per_s
+        and handle.round_load.waiting_share(round_trip_s, handle.clock.now())
     ]
 
 

@@ -7,7 +7,7 @@ import pytest
 from respkv.admin.client import parse_shards
 from respkv.admin.overview import NodeStatus
 from respkv.admin.summary import Summary, summarize
-from tests.scenarios.cluster.test_gathering import QUICK, Scripting, Transacting
+from tests.scenarios.cluster.test_gathering import EAGER, QUICK, Scripting, Transacting
 from tests.scenarios.faults.load import running
 from tests.sim.cluster import Sim
 
@@ -67,7 +67,7 @@ def test_a_warning_names_the_nodes_that_do_not_follow_clients():
 @pytest.mark.slow
 def test_transactions_without_scripts_cause_no_warning():
     with (
-        Sim(shards=3, replicas=1, tunables=QUICK) as sim,
+        Sim(shards=3, replicas=1, tunables=EAGER) as sim,
         running(sim, [Transacting(sim, "a", "t")], acks=1) as (client,),
     ):
         client.burst(float("inf"))
