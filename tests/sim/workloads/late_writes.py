@@ -6,7 +6,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from respkv import errors
 from tests.sim.checks.catalog import Check
+from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S
 from tests.sim.checks.invariants import Broken
 from tests.sim.sockets import Socket
 from tests.sim.workloads.client_tasks import SLOTS_USED, ClientTask, Command, Steps, key_in, outcome_of, words
@@ -105,7 +107,7 @@ class Taker(ClientTask):
             if outcome_of((yield from self.call(words("RPUSH", key, *jobs)))) == "applied":
                 sent_at = world.now
                 reply = yield from self.call(*rng.choice(self._pops(key, empty)))
-                if outcome_of(reply) == "unknown" and not self._may_be_unknown(sent_at):
+                if outcome_of(reply) == "unknown" and not self._may_be_unknown(reply, sent_at):
                     raise Broken(f"{self}: the jobs in {key} are lost: {reply}")
                 if outcome_of(reply) == "applied":
                     world.checks[Check.POPS] += 1
@@ -123,10 +125,12 @@ class Taker(ClientTask):
             [words("MULTI"), words("LRANGE", key, 0, -1), words("DEL", key), words("EXEC")],
         ]
 
-    def _may_be_unknown(self, sent_at: float) -> bool:
+    def _may_be_unknown(self, reply: Any, sent_at: float) -> bool:
         world, node = self.world, self.socket.node
-        is_late = world.now - sent_at >= 0.95 * world.timeout_ms / 1000  # clocks drift
-        if world.excuses.grant("unknown pop (no outcome in time)", is_late):
+        # Its batch's timeout runs from the first command, which may be another client's.
+        if errors.timeout().text in str(reply) and world.excuses.grant_during(
+            "unknown pop, at its deadline", ANY_CAUSE, sent_at - FAULT_MARGIN_S, world.now
+        ):
             return True
         lacks_log = not all(handle.leadership.follows_log for handle in node.core.handles) or any(
             each["on"] == node.name and each["event"] in ("snapshot_installed", "replica_dropped")
