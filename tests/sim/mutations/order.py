@@ -142,12 +142,12 @@ def sequence_released_early(replace: Replace) -> None:
     replace(PushSequences, "_may_commit", lambda _self, _shard: False)
 
 
-@mutation("a peer's message does not wait for the invalidations from other leaders", seed=1, **_INVALIDATED)
+@mutation("a peer's message does not wait for the invalidations from other leaders", seed=3, **_INVALIDATED)
 def message_overtakes_invalidation(replace: Replace) -> None:
     replace(Messaging, "when_drained", lambda _self, _sender, call: call())
 
 
-@mutation("a peer's message does not wait for the notifications from other leaders", seed=4, **_NOTIFIED)
+@mutation("a peer's message does not wait for the notifications from other leaders", seed=12, **_NOTIFIED)
 def message_overtakes_notification(replace: Replace) -> None:
     message_overtakes_invalidation(replace)
 
