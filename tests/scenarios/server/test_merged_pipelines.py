@@ -9,6 +9,7 @@ import pytest
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.peers.messages import Greeting
 from respkv.raft.messages import ACK
+from respkv.server.dispatch.batched.merger import Merger
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.executions import slow_scripts
@@ -287,3 +288,14 @@ def test_a_noloop_client_hears_of_the_write_of_a_blocked_client_that_it_has_woke
         sim.run(0.1)
         client.send(script(PUSH, [source], "job"), f"LPUSH {source} other")
         assert [b"invalidate", [destination.encode()]] in client.replies(3)
+
+
+@pytest.mark.parametrize("waiver", ["CLIENT SETNAME respkv-bulk", "CONFIG SET ordered-pipelines no"])
+def test_an_unordered_pipeline_is_searched_for_units_only_if_it_has_a_script(waiver: str) -> None:
+    with Sim(nodes=1, shards=3) as sim, patch.object(Merger, "merge", autospec=True, side_effect=Merger.merge) as merge:
+        wire, commands = sim.connect("a"), [f"SET key{n} 1" for n in range(10)]
+        wire(waiver)
+        wire.pipeline(*commands, "MEMORY USAGE key1")
+        assert not merge.called
+        wire.pipeline(*commands, ["EVAL", COUNT, 1, "{a}"])
+        assert merge.called

@@ -85,10 +85,13 @@ class Merger:
         self._links = links
 
     def may_gain(self, connection: Connection, resolved: Sequence[KeyedCommand | None]) -> bool:
-        """Returns whether to try `merge` on a burst. With one shard, only a message makes a command wait."""
-        if self._router.only_handle is None:
-            return not connection.session.cluster_view
-        return self._order.orders_messages(connection.session) and any(
+        """Returns whether to try `merge` on a burst. Without an order across shards, only scripts and messages wait."""
+        session = connection.session
+        if self._router.may_span(session) and (
+            self._order.is_ordered(session) or any(command is not None and command.is_script for command in resolved)
+        ):
+            return True
+        return self._order.orders_messages(session) and any(
             command is not None and command.spec.name == "publish" for command in resolved
         )
 
