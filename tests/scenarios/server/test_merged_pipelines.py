@@ -299,3 +299,12 @@ def test_an_unordered_pipeline_is_searched_for_units_only_if_it_has_a_script(wai
         assert not merge.called
         wire.pipeline(*commands, ["EVAL", COUNT, 1, "{a}"])
         assert merge.called
+
+
+def test_the_reads_that_remain_of_a_pipeline_see_its_committed_writes():
+    one_unit_at_a_time = Tunables(slow_run_s=-1.0)
+    with Sim(nodes=1, shards=3, tunables=one_unit_at_a_time) as sim, sim.connect("a") as client:
+        (key,) = keys_on(sim, [1])
+        write = ["EVAL", "return redis.call('INCR', KEYS[1])", 1, key]
+        for value in (b"10", b"20", b"30"):
+            assert client.pipeline(write, ["SET", key, value], f"GET {key}", f"GET {key}")[2:] == [value] * 2
