@@ -5,7 +5,7 @@ They implement CLIENT PAUSE, CLIENT REPLY, client-side caching, MONITOR and the 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from respkv import errors
 from respkv.commands.core.table import Spec, spec_keys
@@ -50,6 +50,14 @@ class Hooks:
                 return False
         pause.hold(connection)
         return True
+
+    def is_paused(self, requests: Iterable[Request]) -> bool:
+        """Returns whether CLIENT PAUSE delays one of `requests`."""
+        pause = self._pause
+        return pause.active and (
+            pause.everything
+            or any(pause.holds(each.spec) and not self._declares_no_writes(each.args) for each in requests)
+        )
 
     def is_read(self, request: Request) -> bool:
         """Returns whether a data command cannot write: it is read-only, or runs a script with the `no-writes` flag."""
