@@ -108,7 +108,9 @@ class Merger:
         candidates = list(self._compatible(self._units(batch, resolved)))
         if len(units := self._choose(connection, candidates)) > 1:
             self._accept(batch, units)
-            MergedPipeline(batch, units, self._cross_shard, self._order, self._handlers, self._timekeeper).start()
+            MergedPipeline(
+                batch, units, self._cross_shard, self._order, self._hooks, self._handlers, self._timekeeper
+            ).start()
         return candidates[-1].token + 1 if candidates else first + 1
 
     # -- which commands can be merged

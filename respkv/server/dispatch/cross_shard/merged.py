@@ -11,11 +11,15 @@ connection's later commands wait for the last.
 | is rolled back, because a script was killed           | the same, but that script's unit gets the error             |
 | gets CLUSTERDOWN or TIMEOUT                           | all remaining units get that error                          |
 | is refused otherwise, as for OOM or a large reply     | it is halved, until the error concerns a single unit        |
+
+Each submission waits for CLIENT PAUSE, and for the client to read its replies. If the client has gone, the remaining
+units are treated like its backlog (`respkv.server.clients.departed`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import accumulate
 from typing import Any, Final
 
 import msgspec
@@ -24,11 +28,12 @@ from respkv import errors
 from respkv.commands.core.table import COMMANDS
 from respkv.reply import Reply, RespError
 from respkv.server.clients.batches import PipelineBatch
+from respkv.server.clients.departed import commands_to_finish
 from respkv.server.clients.flow_control import HELD
-from respkv.server.clients.slow_path import PAUSED
 from respkv.server.dispatch.call import Call, Later
 from respkv.server.dispatch.cross_shard.route import RETRY_S, CrossShardRoute
 from respkv.server.dispatch.handlers import Handlers
+from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
 from respkv.server.dispatch.order import Order
 from respkv.server.metrics.timekeeper import Timekeeper
@@ -74,9 +79,7 @@ class Unit(msgspec.Struct, eq=False):
     @property
     def commits_message(self) -> bool:
         """Whether it has a write and a message. The shard sends that, because this node may fail after the commit."""
-        return (
-            bool(self.enclosing) and any(request.spec.name == "publish" for request in self.requests) and self.is_write
-        )
+        return bool(self.enclosing) and self.has_message and self.is_write
 
     @property
     def is_local_read(self) -> bool:
@@ -94,6 +97,7 @@ class MergedPipeline:
         units: list[Unit],
         route: CrossShardRoute,
         order: Order,
+        hooks: Hooks,
         handlers: Handlers,
         timekeeper: Timekeeper,
     ) -> None:
@@ -104,6 +108,7 @@ class MergedPipeline:
         self._units = units
         self._route = route
         self._order = order
+        self._hooks = hooks
         self._handlers = handlers
         self._timekeeper = timekeeper
         self._answered = 0
@@ -123,8 +128,8 @@ class MergedPipeline:
         """Answers the units before index `end`."""
         count = count_max = end - self._answered
         while (first := self._answered) < end:
-            units = self._in_message_order(self._units[first : min(end, first + count)])
-            result = yield from self._submit(units)
+            units = yield from self._when_ready(self._units[first : min(end, first + count)])
+            result = (yield from self._submit(units)) if units else errors.dropped()
             if type(result) is list:
                 yield from self._answer(units, result)
                 count = min(count_max, 2 * (self._answered - first))  # so that no long rest is sent over and over
@@ -147,6 +152,18 @@ class MergedPipeline:
             yield from self._run(index + 1)
         else:
             self._fail(index + 1, error)
+
+    def _when_ready(self, units: list[Unit]) -> Steps[list[Unit]]:
+        """Waits until `units` may be submitted. Returns those to submit now, or none if all the rest is dropped."""
+        connection, requests = self._batch.connection, [request for unit in units for request in unit.requests]
+        while connection.is_write_blocked or self._hooks.is_paused(requests):
+            yield self._call.sleep(RETRY_S)
+        if connection.has_lost_socket:
+            count = len(commands_to_finish(connection.session, [request.args for request in requests]))
+            units = units[: sum(end <= count for end in accumulate(len(unit.requests) for unit in units))]
+            if not units:
+                connection.drop_later_commands()
+        return [] if connection.drops_commands else self._in_message_order(units)
 
     def _in_message_order(self, units: list[Unit]) -> list[Unit]:
         """Returns the leading `units` that need no other node to send a message which is not part of a write.
@@ -173,11 +190,7 @@ class MergedPipeline:
 
     def _submit(self, units: list[Unit]) -> Steps[Any]:
         """Executes `units` as one transaction. Returns its replies, or an error."""
-        call, connection = self._call, self._batch.connection
-        while connection.slow_path_reasons & PAUSED or connection.is_write_blocked:
-            yield call.sleep(RETRY_S)
-        if connection.drops_commands:
-            return errors.dropped()
+        call = self._call
         database, commands, sizes = call.session.database, list[list[bytes]](), list[int]()
         for unit in units:
             if own := [sent_by(database, b"", each.args) for each in unit.requests if each.spec.kind == "data"]:
