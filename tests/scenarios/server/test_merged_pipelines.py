@@ -142,6 +142,20 @@ def test_the_scripts_that_arrive_during_a_commit_share_the_next(shards):
         assert log_entries(sim) - before == (2 if len(shards) == 1 else 10)
 
 
+@finds("merged_pipeline_overtaken")
+def test_a_later_command_waits_for_the_merged_pipeline():
+    with Sim(shards=2) as sim:
+        later, first = keys_on(sim, [0, 1])
+        commits = sim.hold(ACK, where=lambda message: message[1] == 1)
+        client = sim.send("c", *[script(COUNT, [first])] * 2)
+        sim.run(0.02)
+        client.send(f"SET {later} 1")
+        sim.run(0.02)
+        assert sim.call("a", f"GET {later}") is None
+        commits.release()
+        assert client.replies(3) == [b"1", b"2", b"OK"]
+
+
 def test_scripts_share_a_round_that_takes_long_to_begin():
     with Sim(shards=3) as sim, sim.connect("a") as client:
         count = script(COUNT, keys_on(sim, [1, 2]))

@@ -16,14 +16,14 @@ from tests.sim.parameters import PIPELINE_TASKS
 _PIPELINES = _ORDERED | {"tasks": PIPELINE_TASKS, "steps": 10}
 
 
-@mutation("a command overtakes its connection's reads of other shards", seed=2, **_PIPELINES)
+@mutation("a command overtakes its connection's reads of other shards", seed=4, **_PIPELINES)
 def read_overtaken_across_shards(replace: Replace) -> None:
     @wrap(replace, order, "_uses_other_shards")
     def uses_other_shards(original: Callable[..., bool], batch: Any, handle: Any) -> bool:
         return original(batch, handle) and any(each.handles for each in (batch, *batch.connection.reply_queue))
 
 
-@mutation("a connection's later commands overtake its merged pipeline", seed=14, **_PIPELINES)
+@mutation("a connection's later commands overtake its merged pipeline")
 def merged_pipeline_overtaken(replace: Replace) -> None:
     @wrap(replace, MergedPipeline, "start")
     def start(original: Callable[..., None], self: MergedPipeline) -> None:
