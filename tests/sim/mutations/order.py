@@ -79,7 +79,7 @@ def messages_reordered(replace: Replace) -> None:
         return 0
 
 
-@mutation("`ordered-pipelines` does not order writes across shards", seed=18, tasks=_POLLED, **_ORDERED)
+@mutation("`ordered-pipelines` does not order writes across shards", seed=54, tasks=_POLLED, **_ORDERED)
 def pipeline_not_ordered(replace: Replace) -> None:
     replace(Order, "is_ordered", lambda _self, _session: False)
 
