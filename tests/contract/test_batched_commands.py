@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import respkv.commands
-from respkv.cluster.map import NEWEST_VERSION
 from respkv.commands.core.table import COMMANDS
 from respkv.server.dispatch.batched.keyed import keyed_commands
 from tests.support.running import respkv
@@ -28,7 +27,7 @@ SETBIT e 7 1|GETBIT e 7|GETBIT e 0|BITCOUNT e|BITPOS e 1|BITPOS none 1|incr lowe
 
 
 def test_commands_with_keys_at_any_position_are_batchable() -> None:
-    found = keyed_commands((), NEWEST_VERSION)
+    found = keyed_commands(())
     assert {
         b"SET",
         b"set",
@@ -43,7 +42,7 @@ def test_commands_with_keys_at_any_position_are_batchable() -> None:
     } <= found.keys()
     assert not {b"PING", b"SCAN", b"OBJECT", b"SORT", b"COPY", b"FT.SEARCH"} & found.keys()
     assert found.keys() <= COMMANDS.keys()
-    assert b"INCR" not in keyed_commands({b"incr": b""}, NEWEST_VERSION)
+    assert b"INCR" not in keyed_commands({b"incr": b""})
 
 
 def counted(wire: Wire) -> dict[str, str]:
