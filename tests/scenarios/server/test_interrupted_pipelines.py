@@ -1,7 +1,8 @@
-"""A merged pipeline that takes several commits can meet a pause or a disconnect between them."""
+"""A pause, a disconnect or a write fence affects the commands of a merged pipeline as if they had come singly."""
 
 import pytest
 
+from respkv.shard.protocol.messages import FORWARD
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.executions import slow_scripts
@@ -58,3 +59,16 @@ def test_a_pause_of_writes_holds_no_reads(sim):
         sim.call("c", "CLIENT PAUSE 600000 WRITE")
         client.socket.resume_reading()
         assert client.replies(90) == [value] * 90
+
+
+def test_a_fence_refuses_only_the_writes_that_it_covers():
+    with Sim(shards=3, cluster_timeout_ms=500) as sim, sim.connect("c") as client:
+        (late,), (first, second), (third,) = sim.keys_of_shard(0), sim.keys_of_shard(1, 2), sim.keys_of_shard(2)
+        sim.hold_from(FORWARD, "c", "a")
+        client.send(f"MSET {late} 1 {first} 1")
+        assert client.outcome() == "TIMEOUT"
+        count = ["EVAL", "return redis.call('INCR', KEYS[1])", 1]
+        client.send([*count, third], f"EXISTS {third}")
+        assert [client.outcome() for _ in range(2)] == ["CLUSTERDOWN", 0]
+        other = sim.send("c", [*count, second], [*count, first], [*count, second])
+        assert [other.outcome() for _ in range(3)] == [1, "CLUSTERDOWN", 2]

@@ -20,7 +20,7 @@ ACROSS_SHARDS = {
     "command": ["MSET {key} {value} {other} {value}"],
     "transaction": ["MULTI", "SET {key} {value}", "SET {other} {value}", "EXEC"],
     "script": [f"EVAL {SET_FIRST} 2 {{key}} {{other}} {{value}}"],
-    "pipeline": ["SET {other} {value}", "SET {key} {value}"] * 3,
+    "pipeline": ["SET {other} {value}", "MSET {key} {value} {other} {value}"] * 3,
 }
 
 

@@ -9,8 +9,8 @@ connection's later commands wait for the last.
 | has taken long, and commits only its first units      | the rest is submitted                                       |
 | is rolled back, because a script needs another shard  | the units before it are submitted again, and then the rest  |
 | is rolled back, because a script was killed           | the same, but that script's unit gets the error             |
-| gets CLUSTERDOWN or TIMEOUT                           | all remaining units get that error                          |
-| is refused otherwise, as for OOM or a large reply     | it is halved, until the error concerns a single unit        |
+| gets TIMEOUT, or a shard is unavailable               | all remaining units get that error                          |
+| is refused otherwise, as by a write fence or for OOM  | it is halved, until the error concerns a single unit        |
 
 Each submission waits for CLIENT PAUSE, and for the client to read its replies. If the client has gone, the remaining
 units are treated like its backlog (`respkv.server.clients.departed`).
@@ -133,7 +133,7 @@ class MergedPipeline:
             if type(result) is list:
                 yield from self._answer(units, result)
                 count = min(count_max, 2 * (self._answered - first))  # so that no long rest is sent over and over
-            elif errors.failure_of(result) in _FINAL_FAILURES or result == errors.dropped():
+            elif _fails_the_rest(result):
                 self._fail(len(self._units), result)
             elif (aborted := aborted_unit(result)) is not None:
                 on_shards = [at for at, unit in enumerate(units, first) if unit.shards]
@@ -256,6 +256,11 @@ class MergedPipeline:
             is_exec_refused = unit.enclosing and errors.is_admission_error(error)
             self._batch.put(unit.token, errors.exec_abort_because(error) if is_exec_refused else error)
             self._answered += 1
+
+
+def _fails_the_rest(error: RespError) -> bool:
+    """Whether to submit no further unit. A write fence also replies CLUSTERDOWN, but concerns only some writes."""
+    return error == errors.dropped() or (errors.failure_of(error) in _FINAL_FAILURES and error != errors.fenced())
 
 
 def _by_unit(
