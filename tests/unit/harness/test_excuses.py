@@ -274,7 +274,9 @@ def test_a_message_follows_earlier_effects_and_precedes_the_later_ones_of_its_tr
         ("01", Cause.PAUSE, "a", False),
     ],
 )
-def test_a_late_push_needs_a_matching_fault_on_its_way_and_a_lost_one_a_disconnect(world, order, cause, node, is_excused):
+def test_a_late_push_needs_a_matching_fault_on_its_way_and_a_lost_one_a_disconnect(
+    world, order, cause, node, is_excused
+):
     """Node b sends two notifications of one slot, and then a message, to node a."""
     world.excuses.note(cause, 10, node)
     actions = [Action(b"k", slot, request, "applied") for request, slot in enumerate((0, 0, None))]
