@@ -11,12 +11,14 @@ other shards:
   transaction.
 - Those of other connections that name one of the same keys, because a library may reconnect or use a pool.
 
+It also refuses that connection's messages, on any number of shards, because they may announce the late write.
+
 They are refused and do not wait, because the connection's reads would wait with them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Sized
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -54,18 +56,16 @@ class _Fence:
 class Fences:
     """The fences of a node, by shard.
 
-    `shards` has one item for each of the node's shards. `is_ordered` returns whether a client's commands keep their
-    order across shards.
+    `is_ordered` returns whether a client's commands keep their order across shards.
     """
 
-    def __init__(self, shards: Sized = (), is_ordered: Callable[[Any], bool] = lambda _client: False) -> None:
+    def __init__(self, is_ordered: Callable[[Any], bool] = lambda _client: False) -> None:
         self.raised: dict[int, _Fence] = {}
-        self._shards = shards
         self._is_ordered = is_ordered
 
     def raise_for(self, shard: int, batch: ClientBatch) -> None:
         """Fences the writes of a batch whose outcome is unknown. Call it before their clients are told."""
-        if len(self._shards) <= 1 or batch.origin is not None:
+        if batch.origin is not None:
             return
         for caller, token, args in splitting.items_of(batch):
             client, keys = caller.client_of(token), _written_keys(args)
@@ -90,6 +90,9 @@ class Fences:
 
     def lift(self, shard: int) -> None:
         self.raised.pop(shard, None)
+
+    def has_late_write(self, client: Any) -> bool:
+        return any(client in fence.clients for fence in self.raised.values())
 
     def refuse_fenced(self, shard: int, batch: ClientBatch) -> None:
         """Replaces each write of a new batch that could overtake a late write with an error."""

@@ -64,6 +64,18 @@ def test_a_late_write_overwrites_nothing_that_went_through_another_shard(single,
         overwrite(sim, ACROSS_SHARDS[across], ON_ITS_SHARD[single], "a", reconnects=reconnects)
 
 
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_message_does_not_announce_a_late_write(shards):
+    with Sim(shards=shards, cluster_timeout_ms=500) as sim:
+        (key,), wire, late = sim.keys_of_shard(0), sim.connect("c"), sim.hold_from(FORWARD, "c", "a")
+        wire.send(f"SET {key} new", "PUBLISH changed key")
+        assert [wire.outcome(), wire.outcome()] == ["TIMEOUT", "CLUSTERDOWN"]
+        assert sim.call("c", "PUBLISH other news") == 0
+        late.release()
+        sim.run(0.5)
+        assert (wire("PUBLISH changed key"), wire(f"GET {key}")) == (0, b"new")
+
+
 @finds("other_connections_not_fenced")
 def test_a_late_flush_is_not_overtaken_by_a_client_that_reconnects():
     with cluster() as sim:
