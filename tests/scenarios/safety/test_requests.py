@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 from respkv.raft.messages import ACK
+from respkv.shard.pipeline import proposer
 from respkv.shard.protocol.messages import FORWARD, FORWARDED
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
@@ -58,9 +61,10 @@ def test_a_request_whose_response_was_lost_is_not_repeated():
 
 
 @finds("large_replies_executed_again")
-def test_a_command_whose_reply_was_too_large_for_the_log_is_not_repeated():
-    with Sim() as sim:
-        sim.call("a", [b"RPUSH", b"list", bytes(2 << 20), b"second"])
+def test_a_command_whose_reply_is_not_in_the_log_is_not_repeated():
+    """A leader of 0.9.0 logs no reply above 1 MiB."""
+    with Sim() as sim, patch.object(proposer, "encode_logged", return_value=b""):
+        sim.call("a", "RPUSH list first second")
         assert isinstance(lose_the_response(sim, "LPOP list"), Exception)
         assert sim.call("b", "LLEN list") == 1
 

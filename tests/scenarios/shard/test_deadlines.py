@@ -202,5 +202,5 @@ def test_a_forwarded_batch_that_a_snapshot_may_contain_is_not_retried_in_a_later
     sim.run(0.02)
     announce_snapshot(sim, "b")
     sim.transfer(0, "c")
-    assert client.outcome(within_s=0.2) == "TIMEOUT"
+    assert client.outcome() == "TIMEOUT"  # until then, the former leader's response could still arrive
     assert_converged(sim, None)
