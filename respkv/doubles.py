@@ -26,6 +26,9 @@ def short_double(value: float) -> bytes:
         return b"%d" % value
     if not 0 < size < math.inf:
         return b"%g" % value
+    # A number with three decimals is too far from the midpoint of two doubles for Grisu2's error to lengthen it.
+    if size < 1e12 and round(size * 1000) / 1000 == size:
+        return b"%r" % value
     text = _notation(*_digits(size))
     return text if value > 0 else b"-" + text
 
