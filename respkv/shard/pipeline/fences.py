@@ -56,7 +56,8 @@ class _Fence:
 class Fences:
     """The fences of a node, by shard.
 
-    `is_ordered` returns whether a client's commands keep their order across shards.
+    Only connections are fenced; a client that is a string names a node. `is_ordered` returns whether a client's
+    commands keep their order across shards.
     """
 
     def __init__(self, is_ordered: Callable[[Any], bool] = lambda _client: False) -> None:
@@ -70,7 +71,7 @@ class Fences:
         for caller, token, args in splitting.items_of(batch):
             client, keys = caller.client_of(token), _written_keys(args)
             # A blocked client may be served until its withdrawal has been executed.
-            if client != "" and (keys or args[0] == WITHDRAW_OP):
+            if not isinstance(client, str) and (keys or args[0] == WITHDRAW_OP):
                 fence = self.raised.setdefault(shard, _Fence())
                 fence.clients.add(client)
                 fence.keys.update(keys if len(fence.keys) < KEYS_MAX else [_ALL_KEYS])
@@ -107,7 +108,7 @@ class Fences:
     def _is_fenced(self, item: splitting.Item, fences: list[_Fence]) -> bool:
         client, args = item.caller.client_of(item.token), item.args
         is_queued = args[0] == BLOCK_OP and Block.decode(args).known >= 0  # it only registers again
-        if client == "" or is_queued or not (keys := _written_keys(args)):
+        if isinstance(client, str) or is_queued or not (keys := _written_keys(args)):
             return False
         for fence in fences:
             may_meet = fence.spans_shards or _spans_shards(args)

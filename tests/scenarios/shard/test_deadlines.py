@@ -64,8 +64,9 @@ def test_a_proposal_without_a_majority_times_out_and_may_still_be_applied(sim):
 
 
 def test_a_forwarded_batch_without_a_response_times_out(sim):
-    sim.hold(FORWARD)
+    lost = sim.hold(FORWARD)
     assert append(sim, "b", "x").outcome(within_s=LATEST_S) == "TIMEOUT"
+    lost.discard()  # so that the write fence's barrier passes
     assert_converged(sim, None)
 
 
