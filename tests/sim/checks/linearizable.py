@@ -21,6 +21,9 @@ no path reaches the end, the history has a violation.
 The checker also requires two things that Redis users expect beyond linearizability: a read does not see later writes of
 its own pipeline, and a key that was seen to be expired stays expired.
 
+Many unknown operations have too many orders to try. If a short search decides nothing, a second one therefore tries only
+the likely orders (`_InOrderSearch`). It can accept a history, but only the full search can reject one.
+
 The work is bounded: a group that needs more than `steps_max` steps is reported as undecided, never as correct.
 """
 
@@ -30,8 +33,9 @@ import bisect
 import heapq
 import itertools
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
@@ -145,13 +149,23 @@ def check(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX, expiry
     for keys, group in _groups(operations):
         verdict.checked += len(group)
         try:
-            violation = _Search(keys, group, steps_max, expiry=expiry).run()
+            violation = _decide(keys, group, steps_max, expiry=expiry)
         except _StepLimit:
             verdict.undecided.append(keys)
         else:
             if violation is not None:
                 verdict.violations.append(_minimize(violation, group, steps_max, expiry=expiry))
     return verdict
+
+
+def _decide(keys: tuple[bytes, ...], group: list[Operation], steps_max: int, *, expiry: bool) -> Violation | None:
+    """Returns the violation, or None if the group is linearizable. Raises _StepLimit."""
+    with suppress(_StepLimit):
+        return _Search(keys, group, steps_max // 50, expiry=expiry).run()
+    with suppress(_StepLimit):
+        if _InOrderSearch(keys, group, steps_max // 2, expiry=expiry).run() is None:
+            return None
+    return _Search(keys, group, steps_max, expiry=expiry).run()
 
 
 def _minimize(violation: Violation, group: list[Operation], steps_max: int, *, expiry: bool) -> Violation:
@@ -219,7 +233,7 @@ def _at_most(one: Used, other: Used) -> bool:
 def _strings_in(reply: Any) -> Iterator[bytes]:
     if isinstance(reply, bytes):
         yield reply
-    elif isinstance(reply, list):
+    elif isinstance(reply, list | tuple):
         for each in reply:
             yield from _strings_in(each)
 
@@ -341,12 +355,16 @@ class _Search:
             elif operation.outcome == "applied":
                 lines.setdefault(line, []).append(number)
             else:
-                class_ = self._args[number], operation.is_abandoned and operation.args[0] in _POPS
+                class_ = self._class_of(number)
                 position = classes.setdefault(class_, len(classes))
                 if position == len(available):
                     available.append(0)
                     self._classes.append(class_)
                 available[position] += 1
+
+    def _class_of(self, number: int) -> tuple[model.Args, bool]:
+        operation = self._operations[number]
+        return self._args[number], operation.is_abandoned and operation.args[0] in _POPS
 
     def run(self) -> Violation | None:
         """Returns the violation, or None if the group is linearizable. Raises _StepLimit."""
@@ -421,15 +439,19 @@ class _Search:
     def _with_unknown(self, node: Node) -> Iterator[Node]:
         """Yields the configurations after one more unknown operation, newest first, or after an owed push."""
         position, state, done, owed, used = node
-        for at, push in enumerate(owed):
-            for after, _ in self._step(state, push):
-                yield position, after, done, owed[:at] + owed[at + 1 :], used
+        yield from self._with_owed(node)
         for class_, available in reversed(list(enumerate(self._returns[position].available))):
             counts = (*used, *[0] * (class_ + 1 - len(used)))
             if counts[class_] < available:
                 more = (*counts[:class_], counts[class_] + 1, *counts[class_ + 1 :])
                 for after, pushes in self._effects(state, *self._classes[class_]):
                     yield position, after, done, tuple(sorted(owed + pushes)), more
+
+    def _with_owed(self, node: Node) -> Iterator[Node]:
+        position, state, done, owed, used = node
+        for at, push in enumerate(owed):
+            for after, _ in self._step(state, push):
+                yield position, after, done, owed[:at] + owed[at + 1 :], used
 
     def _effects(self, state: State, args: model.Args, is_abandoned_pop: bool) -> Iterator[tuple[State, Owed]]:
         """Yields each other state that an unknown operation can lead to, with the push that may then undo it."""
@@ -462,3 +484,36 @@ class _Search:
             if (other.completed > since or other.outcome == "unknown") and other.invoked <= operation.completed
         ]
         return Violation(self._keys, operation, states, shown)
+
+
+class _InOrderSearch(_Search):
+    """A search in which unknown operations take effect in the order of their invocations, or never.
+
+    A value is *traced* if only one operation names it and a reply reveals it. The search neither skips the unknown
+    operation that writes such a value, nor lets one remove it before that reply. `Used` holds a single number: how many
+    unknown operations have been applied or skipped.
+    """
+
+    def __init__(self, keys: tuple[bytes, ...], operations: list[Operation], steps_max: int, *, expiry: bool) -> None:
+        super().__init__(keys, operations, steps_max, expiry=expiry)
+        self._unknown = [number for number, each in enumerate(self._operations) if each.outcome == "unknown"]
+        named = Counter(arg for operation in operations for arg in operation.args[1:])
+        self._last_revealed_at = {  # the position of that reply, by traced value
+            value: position
+            for position, each in enumerate(self._returns)
+            for value in _strings_in(self._operations[each.number].reply)
+            if named[value] == 1
+        }
+
+    def _with_unknown(self, node: Node) -> Iterator[Node]:
+        position, state, done, owed, used = node
+        yield from self._with_owed(node)
+        needed = {value for value in _strings_in(state) if self._last_revealed_at.get(value, -1) >= position}
+        needed.difference_update(_strings_in([self._operations[number].reply for number in done]))
+        for at in range(sum(used), sum(self._returns[position].available)):
+            number = self._unknown[at]
+            for after, pushes in self._effects(state, *self._class_of(number)):
+                if needed.issubset(_strings_in((after, pushes))):
+                    yield position, after, done, tuple(sorted(owed + pushes)), (at + 1,)
+            if not self._last_revealed_at.keys().isdisjoint(self._args[number]):
+                return

@@ -107,6 +107,32 @@ def test_exceeding_the_step_limit_is_undecided_and_not_a_pass() -> None:
     assert not verdict.is_linearizable
 
 
+def outage_on_two_lists() -> list[Operation]:
+    """Returns 24 commands that have timed out, most of which were applied, and the final reads of their lists."""
+    script = """RPUSH a v2. v3. v4., !LPOP a, RPUSH a v10., RPUSH a v11., RPUSH b v12., !LPOP b, LPUSH a v13.,
+        RPUSH a v14., !BRPOP a b 3, LMOVE b a RIGHT LEFT, RPUSH a v18. v19. v20., RPUSH b v25., RPOP a, !RPUSH a v26.,
+        BLPOP b 1, LPUSH b v27., LMOVE a b LEFT RIGHT, RPUSH b v29., !LPUSH a v30. v31., LPOP b, RPUSH a v39.,
+        BLMOVE a b LEFT RIGHT 1, !RPOP b, RPOP a"""
+    state: model.State = (None, None)
+    history = []
+    for at, text in enumerate(map(str.strip, script.split(","))):
+        history.append(op(text.removeprefix("!"), at))
+        if not text.startswith("!"):
+            [(state, _)] = model.outcomes((b"a", b"b"), state, history[-1].args)
+    return history + [op(f"LRANGE {key} 0 -1", 50, 51, list(value[0])) for key, value in zip("ab", state, strict=True)]
+
+
+def test_many_unknown_outcomes_are_decided_quickly_if_they_kept_their_order() -> None:
+    verdict = check(outage_on_two_lists(), steps_max=10_000)
+    assert verdict.is_linearizable, str(verdict)
+
+
+def test_many_unknown_outcomes_do_not_explain_a_duplicate() -> None:
+    history = outage_on_two_lists()
+    history[-1].reply.append(history[-2].reply[0])
+    assert not check(history, steps_max=2000).is_linearizable
+
+
 @pytest.mark.slow
 def test_long_concurrent_histories_are_checked_within_the_step_limit() -> None:
     history, log = History(), dict.fromkeys(range(50), b"")
@@ -186,3 +212,4 @@ def test_the_checker_agrees_with_brute_force(operations: list[Operation]) -> Non
     verdict = check(operations)
     assert not verdict.undecided
     assert (not verdict.violations) is every_order(operations)
+    assert not (verdict.violations and check(operations, steps_max=40).is_linearizable)  # by the likely orders
