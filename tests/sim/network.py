@@ -11,7 +11,7 @@ affect one direction only. Messages in flight on a link that breaks are lost.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -93,6 +93,7 @@ class Network:
         self.cut: set[tuple[str, str]] = set()  # (from, to)
         self.up: dict[tuple[str, str], int] = {}  # the link's number, stored for both directions
         self.holds: list[Hold] = []
+        self.posts: Counter[str] = Counter()  # by sender
         self.slow: dict[tuple[str, str], float] = {}  # (from, to): the seconds that a large response takes
         self._backlogs: dict[tuple[str, int, int | None], float] = {}  # by receiver, link and lane: when it ends
         self._links = 0
@@ -113,6 +114,7 @@ class Network:
         link = self.up.get((source, target))
         if link is None or link != self._noticed.get((source, target)):  # a paused sender may still use an older link
             return
+        self.posts[source] += 1
         world, rng = self._world, self._world.rng
         lossy = bool(self.drop or self.duplicate or self.reorder or self.again)
         earliest = max(world.now + rng.uniform(*self.latency_s), self._last_arrival.get((source, target), 0.0))

@@ -86,7 +86,10 @@ class SimNode:
         self.deferred: list[Callable[[], None]] = []
         self.clock_rate, self.clock_offset = 1.0, 0.0
         self.wall_offset_s = 0.0
-        self.clocks_freeze = world.parameters.clocks_freeze
+        self._are_clocks_frozen = False  # in the current or latest pause
+        self.has_frozen_lease = (
+            False  # its clocks have stood still while it led with a lease
+        )
         self.sync_s = world.sync_s
         self.replicas: dict[int, SimReplica] = {}
         self.casks: list[Bitcask] = []
@@ -122,7 +125,7 @@ class SimNode:
 
     def _frozen_s(self) -> float:
         """Returns how long the node's clocks have been frozen in the current pause."""
-        return self.now - self.paused_since if self.is_paused and self.clocks_freeze else 0.0
+        return self.now - self.paused_since if self.is_paused and self._are_clocks_frozen else 0.0
 
     def set_clock_rate(self, rate: float) -> None:
         self.clock_offset += self.now * (self.clock_rate - rate)
@@ -137,7 +140,7 @@ class SimNode:
             node=self.name,
             join="" if self._is_listed else "member:1",
             appendfsync=world.parameters.appendfsync,
-            read_mode=world.read_mode,
+            read_mode="lease" if self.name in world.parameters.lease_nodes else "readindex",
             segment_bytes=world.segment_bytes,
             journal_segment_bytes=world.journal_segment_bytes,
             journal_keep_bytes=world.journal_keep_bytes,
@@ -146,6 +149,10 @@ class SimNode:
             cluster=Cluster(shards=len(world.topology.shards), replicas=len(world.topology.shards[0].replicas)),
         )
         return replace(config, **self.options)
+
+    @property
+    def uses_lease(self) -> bool:
+        return self.config().read_mode == "lease"
 
     @property
     def _is_listed(self) -> bool:
@@ -329,10 +336,13 @@ class SimNode:
 
     def pause(self, seconds: float = FOREVER_S, *, freezes_clocks: bool = False) -> None:
         """Stops the process for `seconds` or until `resume`. With `freezes_clocks`, it is paused like a VM."""
-        self.clocks_freeze |= freezes_clocks
         self.world.event_log.record(self.name, "is paused", f"for {seconds:.3f} s")
         if not self.is_paused:
-            self.is_paused, self.paused_since = True, self.now
+            parameters = self.world.parameters
+            has_lease = self.uses_lease and any(replica.group.leader for replica in self.replicas.values())
+            freezes_clocks |= parameters.leases_freeze if has_lease else parameters.clocks_freeze
+            self.has_frozen_lease |= has_lease and freezes_clocks
+            self.is_paused, self.paused_since, self._are_clocks_frozen = True, self.now, freezes_clocks
         self.paused_until = max(self.paused_until, self.world.now + seconds)
         self.world.at(self.paused_until, None, partial(self._resume_if_due, self.process_number))
 

@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 from respkv.config import Config
 from respkv.tunables import Tunables
 
+ALL_NODES = string.ascii_letters
+
 # The possible faults and their relative weights.
 FAULTS = {
     "nothing": 3.0,
@@ -109,7 +111,8 @@ FEATURES = {
     "large values": Feature(0.25),
     "skewed clients": Feature(0.2),
     "one wrong clock": Feature(0.33),
-    "frozen clocks": Feature(0.5),  # of the seeds with readindex
+    "frozen clocks": Feature(0.5),
+    "mixed read modes": Feature(0.5),  # of the seeds with a lease
     "long values": Feature(0.15),
     "legacy journals": Feature(0.11),
     "bad disk": Feature(0.09),
@@ -196,7 +199,7 @@ class Parameters:
     nodes: int = 3
     shards: int = 1
     replicas: int = 3
-    read_mode: str = "lease"
+    lease_nodes: str = ""  # the names of the nodes whose `read_mode` is `lease`
     timeout_ms: int = 1000
     segment_bytes: int = 8192
     journal_segment_bytes: int = 8192
@@ -222,7 +225,8 @@ class Parameters:
     drift: float = 0.0
     wall_skew_s: float = 0.0
     one_wrong_clock: bool = False  # all wall clocks but one are correct
-    clocks_freeze: bool = False  # a pause freezes the clocks too, as in a virtual machine
+    clocks_freeze: bool = False  # a pause freezes the clocks too, as in a virtual machine, unless they time a lease
+    leases_freeze: bool = False  # even then, which allows stale reads
     clients: int = 6
     think_s: float = 0.01
     tasks: tuple[str, ...] = ()  # the client tasks that run beside the clients
@@ -324,7 +328,7 @@ def for_scenario(nodes: int, shards: int, replicas: int, tunables: Tunables, opt
         nodes=nodes,
         shards=shards,
         replicas=replicas,
-        read_mode=config.read_mode,
+        lease_nodes=ALL_NODES if config.read_mode == "lease" else "",
         timeout_ms=config.cluster_timeout_ms,
         segment_bytes=config.segment_bytes,
         journal_segment_bytes=config.journal_segment_bytes,
@@ -356,7 +360,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         nodes=nodes,
         shards=rng.choice((1, 1, 1, 2, 3)),
         replicas=rng.choice((3, nodes)),
-        read_mode=rng.choice(("lease", "lease", "readindex")),
+        lease_nodes=rng.choice((ALL_NODES, "", "")),
         timeout_ms=rng.choice((300, 1000, 1000, 3000)),
         segment_bytes=rng.choice((2048, 8192, 1 << 16)),
         journal_segment_bytes=rng.choice((4096, 16384, 1 << 16)),
@@ -411,10 +415,12 @@ def _with_variations(parameters: Parameters, seed: int) -> Parameters:
         parameters = replace(parameters, kinds=(*parameters.kinds, "long"))
     if has(seed, "bad disk") or has(seed, "corruption"):
         parameters = replace(parameters, cache_bytes=0, faults=parameters.faults | {"corruption": 5.0})
+    if has(seed, "frozen clocks"):
+        parameters = replace(parameters, clocks_freeze=True, faults=parameters.faults | {"paused leader": 3.0})
     return replace(
         parameters,
         sends_any_size=has(seed, "sends any size"),
-        clocks_freeze=parameters.read_mode == "readindex" and has(seed, "frozen clocks"),
+        lease_nodes=parameters.lease_nodes[seed % 2 :: 2] if has(seed, "mixed read modes") else parameters.lease_nodes,
         inherits=has(seed, "legacy journals"),
         inline_sync=has(seed, "inline sync"),
         journal_idles=has(seed, "idle journal"),
@@ -620,7 +626,7 @@ def _with_rocksdb(parameters: Parameters, seed: int) -> Parameters:
         return parameters
     # Mistakes swap directories.
     is_mixed = has(seed, "mixed engines") and not (parameters.loses_copies or parameters.mistakes)
-    return replace(parameters, rocksdb_nodes=string.ascii_letters[:: 2 if is_mixed else 1])
+    return replace(parameters, rocksdb_nodes=ALL_NODES[:: 2 if is_mixed else 1])
 
 
 def _with_cold_reads(parameters: Parameters, seed: int) -> Parameters:

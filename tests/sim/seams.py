@@ -27,13 +27,12 @@ from respkv.raft.log import ShardLog
 from respkv.reply import LargeBulk, RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.sender import Sender
-from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batch_runner import BatchRunner
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches
 from respkv.shard.pipeline.proposer import Proposer
-from respkv.shard.pipeline.reads import Read, ReadResult, Reads
+from respkv.shard.pipeline.reads import Read, Reads
 from respkv.shard.replica import replica as replica_module
 from respkv.shard.state import machine as machine_module
 from respkv.shard.state.script_calls import Script
@@ -120,15 +119,13 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
     return SimMachine
 
 
-def _checking_unlogged(world: World, skip_entry: Any) -> Any:
-    def checked(self: Proposer, *args: Any) -> bool:
-        seen = dict(world.invariants.applied_max)
+def _counting_joins(world: World, skip_entry: Any) -> Any:
+    def counted(self: Proposer, *args: Any) -> bool:
         if is_unlogged := skip_entry(self, *args):
-            world.invariants.read_served(self._group.shard, self._group.applied, seen)
             world.event_log.counts["joined an entry in flight"] += bool(self._inflight.proposals)
         return is_unlogged
 
-    return checked
+    return counted
 
 
 def _counting_executions(world: World, run: Any) -> Any:
@@ -141,11 +138,6 @@ def _counting_executions(world: World, run: Any) -> Any:
 
 def _ignoring_sizes(has_capacity: Any) -> Any:
     return lambda self, term, in_flight, _batched_bytes: has_capacity(self, term, in_flight, 1 << 60)
-
-
-def _is_misplaced(world: World, machine: Any) -> bool:
-    nodes = [node for node in world.up() if node.own_directory is not None]
-    return any(replica.machine is machine for node in nodes for replica in node.replicas.values())
 
 
 class SimOs:
@@ -202,8 +194,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     seams: list[tuple[Any, str, Any]] = [
         (journal_module, "ShardLog", SimLog),
         (replica_module, "Machine", _machine_class(world)),
-        *_stale_read_seams(world),
-        (Proposer, "_skip_entry", _checking_unlogged(world, Proposer._skip_entry)),
+        (Proposer, "_skip_entry", _counting_joins(world, Proposer._skip_entry)),
         (BatchRunner, "run", _counting_executions(world, BatchRunner.run)),
         *_failed_batch_seams(world),
         *_corruption_seams(world),
@@ -227,29 +218,6 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     if not world.parameters.is_scenario:
         seams += [(Script, "check", lambda self: None), (Script, "call", call)]
     return seams
-
-
-def _stale_read_seams(world: World) -> list[tuple[Any, str, Any]]:
-    """Returns the patches that fail a run in which a read misses an entry that was applied before it arrived."""
-
-    class SimRead(Read):
-        """A read that records each shard's highest applied index, on any node, at the time it arrived."""
-
-        __slots__ = ("seen",)
-
-        def __init__(self, *args: Any) -> None:
-            super().__init__(*args)
-            self.seen = dict(world.invariants.applied_max)
-
-    def answer(self: Reads, read: SimRead, machine: Any) -> ReadResult:
-        applied = max(self._leadership._group.applied, machine.applied)  # an entry's reply may trigger another read
-        # A shard's only voter leads before a peer can refuse its directory, and then answers its own readiness probe.
-        if read.sender != "" or not _is_misplaced(world, machine):
-            world.invariants.read_served(self._leadership.shard, applied, read.seen)
-        return answer_read(self, read, machine)
-
-    answer_read = Reads._answer
-    return [(reads_module, "Read", SimRead), (Reads, "_answer", answer)]
 
 
 def _read_order_seams(world: World) -> list[tuple[Any, str, Any]]:

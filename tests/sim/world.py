@@ -25,6 +25,7 @@ from respkv.cluster.topology import Topology
 from respkv.shard.state.script_calls import Script
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.excuses import Excuses
+from tests.sim.checks.freshness import Freshness
 from tests.sim.checks.invariants import UNIX_S, Broken, InvariantChecker
 from tests.sim.checks.linearizable import History
 from tests.sim.checks.slot_ownership import SlotOwnership
@@ -79,7 +80,6 @@ class World:
         self.patches = ExitStack()  # those that are installed on demand
         self.now = 1000.0
         self.current: SimNode | None = None
-        self.read_mode = parameters.read_mode
         self.segment_bytes = parameters.segment_bytes
         self.journal_segment_bytes = parameters.journal_segment_bytes
         self.journal_keep_bytes = parameters.journal_keep_bytes
@@ -103,6 +103,7 @@ class World:
         self.logs: list[dict[str, Any]] = []
         self.checks: Counter[Check] = Counter()  # how often each has run
         self.invariants = InvariantChecker(self)
+        self.freshness = Freshness(self)
         self.slot_ownership = SlotOwnership(self)
         on_a_minority, on_a_majority = (
             (BlockCorruption, LostBlocks) if parameters.rocksdb_nodes else (Corruption, LostCopies)

@@ -10,7 +10,6 @@
 - Leader completeness: a new leader has every entry that was applied anywhere before.
 - Lease exclusivity: while a lease is valid in true time, there is no other lease, no leader of a later term, and no
   replica that has applied more than the holder.
-- A read or an unlogged batch reflects everything that had been applied anywhere when it arrived.
 - A log never ends before the applied index.
 - A follower has its match index on disk, unless it knows of a later term.
 - A shard's time advances at the rate of real clocks whatever they read, and one wrong wall clock cannot move it.
@@ -19,7 +18,7 @@
 - At the end, all replicas hold the same data and no key that expired long ago.
 - A process never fails unless a disk fault or an operator mistake was injected.
 
-`tests.sim.checks.slot_ownership` checks the invariants of slot migration.
+`tests.sim.checks.freshness` looks for stale reads, and `tests.sim.checks.slot_ownership` checks slot migration.
 """
 
 from __future__ import annotations
@@ -160,7 +159,7 @@ class InvariantChecker:
             return
         has_predecessor = replica.shard.id in self._led_since
         # `check_after_event` follows, and objects if the predecessor still has its lease.
-        self._checks[Check.LEASE_EXCLUSIVITY] += has_predecessor and self._world.read_mode == "lease"
+        self._checks[Check.LEASE_EXCLUSIVITY] += has_predecessor and bool(self._world.parameters.lease_nodes)
         self._led_since[replica.shard.id] = self._world.now
         shard, term, log = replica.shard.id, group.term, group.log
         self._checks[Check.ELECTION_SAFETY] += 1
@@ -192,8 +191,8 @@ class InvariantChecker:
         return self._world.now <= self._world.network.uneven_until
 
     def _lease_holders(self, shard: int) -> list[SimReplica]:
-        """Returns the replicas with a valid lease. A lease guarantees nothing if its holder's clock can freeze."""
-        leaders = [r for r in self._world.replicas_of(shard) if r.group.leader and not r.host.clocks_freeze]
+        """Returns the replicas with a valid lease. A lease guarantees nothing if its holder's clock has frozen."""
+        leaders = [r for r in self._world.replicas_of(shard) if r.group.leader and not r.host.has_frozen_lease]
         return [r for r in leaders if r.group.lease_until > r.host.clock()]
 
     def check_after_event(self, node: SimNode) -> None:
@@ -244,17 +243,6 @@ class InvariantChecker:
             self._checks[Check.MATCH_INDEX] += term is not None
             if term is not None and not _has_on_disk(other, index, term):
                 raise Broken(f"shard {shard}: {leader.node} believes that {other.node} has {index} of term {term}")
-
-    def read_served(self, shard: int, applied: int, seen: dict[int, int]) -> None:
-        """Checks a read served at index `applied`; `seen` holds the highest applied indexes when it arrived."""
-        parameters = self._world.parameters
-        if parameters.clocks_freeze and parameters.read_mode == "lease":
-            return  # it may have been sent long before it arrived, so only the linearizability check can judge it
-        self._checks[Check.READ_FRESHNESS] += 1
-        if applied < seen.get(shard, 0):
-            raise Broken(
-                f"shard {shard}: a read is answered from {applied}, but arrived when {seen[shard]} was applied"
-            )
 
     def check_timestamp(self, machine: Machine, now_ms: int) -> None:
         """Checks the timestamp that a leader gives an entry."""

@@ -16,6 +16,7 @@ from tests.sim.faults.degraded import degrade, free_disk
 from tests.sim.faults.full_disk import FULL_DISKS
 from tests.sim.faults.lost_copies import LOST_COPIES
 from tests.sim.faults.operator_mistakes import MISTAKES, restore_own_directory
+from tests.sim.faults.paused_leader import pause_leader
 from tests.sim.node import SimNode
 from tests.sim.world import World
 
@@ -293,6 +294,7 @@ _FAULTS: dict[str, Fault] = {
     "die at a step": _die_at_a_step,
     "start": _start,
     "pause": _pause,
+    "paused leader": pause_leader,
     "transfer": _transfer,
     "wall clock": _wall_clock,
     "slow disk": _slow_disk,

@@ -24,7 +24,7 @@ from tests.sim.parameters import CACHE_TASKS, FAULTS, Parameters
 
 _BUSY: dict[str, Any] = {
     "nodes": 3, "replicas": 3, "shards": 1, "clients": 8, "keys": 1, "think_s": 0.02, "pipeline_max": 1,
-    "read_mode": "lease", "value_bytes": (1,), "drop": 0.0, "reorder": 0.0, "duplicate": 0.0, "again": 0.0,
+    "lease_nodes": "abc", "value_bytes": (1,), "drop": 0.0, "reorder": 0.0, "duplicate": 0.0, "again": 0.0,
     "latency_s": Parameters.latency_s, "sync_s": Parameters.sync_s, "leader_stays": False, "steps": 3, "step_s": 0.5,
     "faults": dict.fromkeys(FAULTS, 0.0) | {"nothing": 1.0},
 }  # fmt: skip

@@ -17,6 +17,7 @@ from respkv import errors
 from respkv.server.clients.connection import Connection
 from respkv.shard.protocol.entry import OMITTED_REPLY
 from respkv.shard.protocol.migration import outdated_routing
+from tests.sim.checks.freshness import Indexes
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import FOREVER, Operation
 from tests.sim.checks.model import (
@@ -65,6 +66,7 @@ class Client:
         self._receives_at = self._arrives_at = 0.0
         self._is_half_closed = False
         self._watch_times = (0.0, 0.0)  # when the key was watched, and when the transaction was sent
+        self._required = Indexes({}, ())  # what the replies to `waiting` must reflect
         self._epoch = 0
         self._connection: Connection | None = None
         self._reader = hiredis.Reader()
@@ -151,6 +153,7 @@ class Client:
         self.waiting = [world.history.invoke(self.number, args, world.now, session) for args in commands]
         assert self.node is not None
         world.slot_tables[session] = [self.node.core.topology.slots]
+        self._required = world.freshness.required(self.node)
         for operation in self.waiting:
             if (database := world.workload.database_of(operation.args)) != self._database:
                 self._database = self._selects[operation] = database
@@ -190,19 +193,19 @@ class Client:
             return
         if self._connection is None:
             self._connection = self.node.server.connect(cluster_view=False)
-            self._connection.connection_made(Transport(partial(self._receive, epoch)))  # type: ignore[arg-type]
+            self._connection.connection_made(Transport(partial(self._receive, epoch, self.node)))
         self._connection.data_received(data)
 
     def _time_out(self, then: int) -> None:
         if self.waiting and self.waiting[-1] is self.world.history.operations[then - 1]:
             self._leave()
 
-    def _receive(self, epoch: int, data: bytes) -> None:
+    def _receive(self, epoch: int, node: SimNode, data: bytes) -> None:
         """Delivers the server's output to the client after a delay, preserving its order."""
         self._receives_at = max(self._receives_at, self.world.now + self._rng.uniform(*self.latency_s))
-        self.world.at(self._receives_at, None, partial(self._on_reply, epoch, data))
+        self.world.at(self._receives_at, None, partial(self._on_reply, epoch, data, self.world.freshness.reached(node)))
 
-    def _on_reply(self, epoch: int, data: bytes) -> None:
+    def _on_reply(self, epoch: int, data: bytes, reached: Indexes) -> None:
         if epoch != self._epoch:
             return
         self._reader.feed(data)
@@ -221,6 +224,7 @@ class Client:
                 self._complete_transaction(operation, replies)
             else:
                 self._complete(operation, reply)
+            self.world.freshness.check_reply(operation, self._required, reached)
             if not self.waiting and self._is_half_closed:
                 self._leave()
             elif not self.waiting:
