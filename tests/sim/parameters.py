@@ -176,6 +176,12 @@ LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
 }  # fmt: skip
 
+PAUSED_LEADERS: dict[str, Any] = {
+    "nodes": 3, "replicas": 3, "shards": 1, "clients": 2, "think_s": 0.2, "kinds": ("string",), "lease_nodes": "",
+    "drop": 0.0, "reorder": 0.0, "duplicate": 0.0, "again": 0.0, "clocks_freeze": True, "steps": 4,
+    "faults": dict.fromkeys(FAULTS, 0.0) | {"paused leader": 1.0},
+}  # fmt: skip
+
 
 # Tunables with which a few keys are packed, split into leaves and loaded in bulk.
 _TINY_LEAVES = (("keydir_packed_leaf_keys_max", 2), ("keydir_chunk_records", 8), ("deadline_small_leaf_keys", 1))
