@@ -87,9 +87,7 @@ class SimNode:
         self.clock_rate, self.clock_offset = 1.0, 0.0
         self.wall_offset_s = 0.0
         self._are_clocks_frozen = False  # in the current or latest pause
-        self.has_frozen_lease = (
-            False  # its clocks have stood still while it led with a lease
-        )
+        self.has_frozen_lease = False  # its clocks have stood still while it led with a lease
         self.sync_s = world.sync_s
         self.replicas: dict[int, SimReplica] = {}
         self.casks: list[Bitcask] = []

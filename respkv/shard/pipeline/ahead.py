@@ -58,6 +58,3 @@ class EntriesInFlight:
                 proposal.changes = db.changes_of(proposal.columns) if result is None else result.changes
             found.append(proposal.changes)
         return found
-
-    def last_timestamp_ms(self) -> int:
-        return max(proposal.now_ms for proposal in self._inflight.proposals.values())

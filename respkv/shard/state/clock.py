@@ -69,6 +69,7 @@ class ShardTime:
         self._now = clock.now
         self._polled_at = clock.now()
         self._logged_ms = float(engine.clock_ms)  # the log's time at the last poll
+        self._timestamp_ms = 0  # the latest one given to an entry
         self._is_ahead = False
         self._slews_from = self._polled_at
 
@@ -89,6 +90,14 @@ class ShardTime:
             return now_ms
         self.poll()  # an entry has moved the time forward; it must advance from now, even if the next tick is late
         return logged_ms
+
+    def next_timestamp_ms(self) -> int:
+        """Returns the timestamp of a new entry. The log's time includes it at once, because others may follow it."""
+        now_ms = self.now_ms()
+        if now_ms > self._timestamp_ms:
+            self.poll()
+            self._timestamp_ms, self._logged_ms = now_ms, max(self._logged_ms, now_ms)
+        return self._timestamp_ms
 
     def advance_to(self, at_ms: int) -> None:
         """Moves the clock forward, if necessary, so that it never again reads less than `at_ms`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from respkv.raft.messages import ACK
+from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 
@@ -60,3 +61,20 @@ def test_a_leader_whose_wall_clock_is_ahead_expires_nothing_early():
         sim.run(2)
         sim.transfer(0, "a")
         assert sim.call("a", "GET key") == b"value"
+
+
+@finds("time_of_applied_entries")
+def test_the_time_continues_from_an_entry_in_flight_when_the_clocks_step_back():
+    """The next execution would otherwise take a Unix time in the future for one that has passed."""
+    with Sim(tunables=Tunables(clock_jump_accepted_after_s=0.1), cluster_timeout_ms=5000) as sim:
+        for name in "abc":
+            sim.slow_disk(name, 1.0)
+        at_s, clients = round(sim["a"].wall_s()) + 100, []
+        for step_s, command in ((1000, "INCR counter"), (-1000, f"SET key value NX EXAT {at_s}")):
+            for name in "abc":
+                sim[name].wall_offset_s += step_s
+            sim.run_until("time_jumped", on="a")
+            clients.append(sim.send("a", command))
+            sim.run(0.01)
+        assert [client.reply() for client in clients] == [1, b"OK"]
+        assert sim.call("a", "EXPIRETIME key") == at_s

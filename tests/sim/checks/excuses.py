@@ -31,7 +31,6 @@ The excuses, and the causes that they require:
   unavailable through a fault.
 - Cold read overtaken: some disk is corrupt.
 - Pop from a later list: a concurrent transaction used several of its lists.
-- Earlier timestamp: the execution that had the later one wrote no entry.
 - Leader change: a follower was cut off silently before all nodes had its first report.
 - Leftover directory, unrepaired file: the node has lost its journal, and knows nothing of that shard.
 - No write beside a degraded node: the client's node has not joined, or the shard has no healthy majority, or its

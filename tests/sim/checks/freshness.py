@@ -78,6 +78,4 @@ class Freshness:
     def _check(self, shard: int, reached: int, required: int, what: str) -> None:
         self._world.checks[Check.READ_FRESHNESS] += 1
         if reached < required:
-            self._world.fail(
-                f"stale read: {what} from entry {reached} of shard {shard}, which was at {required}"
-            )
+            self._world.fail(f"stale read: {what} from entry {reached} of shard {shard}, which was at {required}")

@@ -81,8 +81,7 @@ class InvariantChecker:
         self.applied_max: dict[int, int] = defaultdict(int)
         self._maps: dict[int, ClusterMap] = {}
         self._led_since: dict[int, float] = {}
-        self._stamps: WeakKeyDictionary[Machine, tuple[float, int, bool]] = WeakKeyDictionary()
-        self._applied_at: WeakKeyDictionary[object, float] = WeakKeyDictionary()
+        self._stamps: WeakKeyDictionary[Machine, tuple[float, int]] = WeakKeyDictionary()
         self._matches: dict[tuple[int, str], tuple[int, list[int]]] = {}
 
     def added(self, shard_log: ShardLog, command: bytes, index: int, term: int) -> None:
@@ -96,7 +95,6 @@ class InvariantChecker:
     def applied(self, replica: SimReplica, index: int, term: int, command: bytes, before: int) -> None:
         """Checks an entry that a replica applies; `before` is its previous applied index."""
         shard = replica.shard.id
-        self._applied_at[replica.machine.engine] = self._world.clock()  # the reading and the executing machine share it
         applied = self._applied[shard]
         entry = (term, crc32(command), replica.group.term)
         self._checks[Check.STATE_MACHINE_SAFETY] += index in applied
@@ -247,31 +245,16 @@ class InvariantChecker:
     def check_timestamp(self, machine: Machine, now_ms: int) -> None:
         """Checks the timestamp that a leader gives an entry."""
         clock_s = self._world.clock()
-        is_ahead = machine.time._is_ahead
-        then_s, then_ms, was_ahead = self._stamps.get(machine, (clock_s, now_ms, is_ahead))
-        self._stamps[machine] = (clock_s, now_ms, is_ahead)
-        if is_ahead and not was_ahead:
-            # The time of day has stepped back. The shard's time continues from when its last entry was applied, so it
-            # loses the time that this entry took to commit, once.
-            then_s = max(then_s, self._applied_at.get(machine.engine, then_s))
-            if machine.engine.clock_ms < then_ms and self._is_applied(machine):  # the last execution wrote no entry
-                then_s, then_ms = self._applied_at.get(machine.engine, then_s), machine.engine.clock_ms
-        # The previous execution may have been discarded, as an aborted round is. Its timestamp then binds nothing.
-        was_discarded = now_ms < then_ms and machine.engine.clock_ms < then_ms and self._is_applied(machine)
-        is_slow = now_ms - then_ms < (clock_s - then_s) * 1000 * SLOWEST - STEP_MS
+        then_s, then_ms = self._stamps.get(machine, (clock_s, now_ms))
+        self._stamps[machine] = (clock_s, now_ms)
         self._checks[Check.CLOCK_RATE] += 1
-        if is_slow and not self._world.excuses.grant("earlier timestamp (discarded execution)", was_discarded):
+        if now_ms - then_ms < max(0, (clock_s - then_s) * 1000 * SLOWEST - STEP_MS):
             raise Broken(f"the time of a shard advanced by {now_ms - then_ms} ms in {clock_s - then_s:.3f} s")
         right_ms = (self._world.now + UNIX_S) * 1000
         self._checks[Check.WRONG_CLOCK] += self._world.parameters.one_wrong_clock
         ahead_ms = max([now_ms, *(machine.db.pending_jump or ())]) - right_ms
         if self._world.parameters.one_wrong_clock and ahead_ms > AHEAD_MS:
             raise Broken(f"the time of a shard is {ahead_ms:.0f} ms ahead of all clocks but one")
-
-    def _is_applied(self, machine: Machine) -> bool:
-        """Returns whether the machine's replica has no entry in flight."""
-        groups = [each.group for node in self._world.up() for each in node.replicas.values() if each.machine is machine]
-        return all(group.applied == group.log.last_index for group in groups)
 
     def check_failed_batch(self, shard: int, deadline: float, error: RespError) -> None:
         """Checks a batch that is failed to its client. One that was not applied must be retried until its deadline."""
