@@ -90,6 +90,8 @@ def _show(nodes: list[NodeStatus], summary: Summary) -> None:
         out.print(Fitted(_shards_table(summary), key_columns=2))
     if cluster is not None:
         say(describe_cluster(cluster.version, is_upgrade_due=cluster.upgrade_due))
+    if summary.sentinel_master is not None:
+        say(f"Sentinel master: {summary.sentinel_master}")
     if summary.backup is not None:
         say(f"backup: {summary.backup.description}")
     if change is not None:

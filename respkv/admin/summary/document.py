@@ -141,6 +141,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
             key is lost, and no replica is catching up, or is known to differ or to be corrupt.
         cluster: None if no respkv node responded.
         backup: None if no node that responded has a report from an archiver.
+        sentinel_master: the node that most Sentinel ports name; None if none names one.
         down_since: the members that neither responded nor are connected to one that did, each with the earliest Unix
             time since which a responding node has had no connection to it.
         notes: explanations of the leader placement, which is working as intended.
@@ -150,6 +151,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     cluster: ClusterSummary | None
     change: ChangeSummary | None
     backup: BackupSummary | None
+    sentinel_master: str | None
     nodes: tuple[NodeSummary, ...]
     down_since: dict[str, int]
     shards: tuple[ShardSummary, ...]

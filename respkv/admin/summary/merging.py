@@ -93,6 +93,7 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
         cluster=_cluster(nodes, newest),
         change=None if change is None else _change(change),
         backup=backup,
+        sentinel_master=_sentinel_master(nodes),
         nodes=described,
         down_since=down_since,
         shards=shards,
@@ -121,6 +122,11 @@ def _backup(nodes: Sequence[NodeStatus]) -> BackupSummary | None:
         problem=printable(last["backup_problem"]) or None,
         description=f"the newest restorable point is {age} old" if at else f"no restorable point after {age}",
     )
+
+
+def _sentinel_master(nodes: Sequence[NodeStatus]) -> str | None:
+    named = [name for node in nodes if (name := node.info.get("sentinel_master"))]
+    return max(named, key=named.count, default=None)
 
 
 def _cluster(nodes: Sequence[NodeStatus], newest: ClusterStatus | None) -> ClusterSummary | None:

@@ -31,6 +31,7 @@ from respkv.server.metrics.request_latency import RequestLatency
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.traffic import Traffic
 from respkv.server.routing import SlotRouter
+from respkv.server.sentinel.records import SentinelRecords
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle
 from respkv.system.clock import Clock
@@ -65,6 +66,7 @@ class MetricSources:
     reported_version: ReportedVersion
     request_latency: RequestLatency
     router: SlotRouter
+    sentinel: SentinelRecords
     standby: StandbyGuard
     stats: Stats
     tracking: Tracking

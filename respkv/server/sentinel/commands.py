@@ -35,7 +35,8 @@ _HELP: Final = (
     b"CKQUORUM <master-name>: whether this node reaches enough nodes to name a master",
     b"CONFIG GET <pattern> [<pattern> ...]: the announced address of this Sentinel port",
     b"MYID: the id of this node",
-    b"Failover is automatic, so the subcommands that configure or force it are not supported.",
+    b"FAILOVER <master-name>: make another node the master, and disconnect the clients of the old one",
+    b"The subcommands that configure monitoring are not supported.",
 )
 
 Args = list[bytes]
@@ -44,15 +45,24 @@ Args = list[bytes]
 class SentinelClient:
     """The state of one client of the Sentinel port. `session.user` is the only user that it can authenticate as.
 
-    `records` describes the master, the replicas and the other sentinels for the replies.
+    `records` describes the master, the replicas and the other sentinels for the replies. `fail_over` replaces the
+    master, or raises RespError.
 
     Attributes:
         channels, patterns: its subscriptions, each mapped to the event channels that it matches.
         has_quit: the connection must be closed after the last reply.
     """
 
-    def __init__(self, session: Session, records: SentinelRecords, version: ReportedVersion, access: Access) -> None:
+    def __init__(
+        self,
+        session: Session,
+        records: SentinelRecords,
+        version: ReportedVersion,
+        access: Access,
+        fail_over: Callable[[], None],
+    ) -> None:
         self._access = access
+        self.fail_over = fail_over
         self.session = session
         self.records = records
         self.version = version
@@ -252,6 +262,12 @@ def _check_quorum(records: SentinelRecords, _session: Session) -> Reply:
     return Simple(f"OK {usable} Quorum and failover authorization can be reached".encode())
 
 
+def _failover(client: SentinelClient, args: Args) -> Reply:
+    _check_name(client, args)
+    client.fail_over()
+    return OK
+
+
 def _config(client: SentinelClient, args: Args) -> Reply:
     if args[2].upper() != b"GET":
         raise errors.generic("only SENTINEL CONFIG GET is supported; change the options of the node instead")
@@ -259,12 +275,16 @@ def _config(client: SentinelClient, args: Args) -> Reply:
     return {name: value for name, value in settings.items() if any(matches(each.lower(), name) for each in args[3:])}
 
 
+def _check_name(client: SentinelClient, args: Args) -> None:
+    if args[2] != client.records.name:
+        raise errors.generic("No such master with that name")
+
+
 def _by_name(describe: Callable[[SentinelRecords, Session], Reply]) -> Callable[[SentinelClient, Args], Reply]:
     """Returns the handler of a subcommand that takes the master name and fails for any other name."""
 
     def run(client: SentinelClient, args: Args) -> Reply:
-        if args[2] != client.records.name:
-            raise errors.generic("No such master with that name")
+        _check_name(client, args)
         return describe(client.records, client.session)
 
     return run
@@ -301,6 +321,7 @@ _SUBCOMMANDS: Final = {
     "sentinel": {
         "ckquorum": _Command(3, _by_name(_check_quorum)),
         "config": _Command(-4, _config),
+        "failover": _Command(3, _failover),
         "get-master-addr-by-name": _Command(3, _master_address),
         "help": _Command(2, lambda _client, _args: [Simple(line) for line in _HELP]),
         "master": _Command(3, _by_name(_master)),

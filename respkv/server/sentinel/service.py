@@ -5,6 +5,8 @@ Only nodes with a Sentinel port take part. On any other node this component send
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import structlog
 
 from respkv.acl.user import User
@@ -14,6 +16,7 @@ from respkv.config.live import Live
 from respkv.config.values import announced_address
 from respkv.peers.messenger import Announced, Messenger
 from respkv.peers.service import Service
+from respkv.reply import RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.capacity import ClientCapacity
 from respkv.server.clients.registry import NEEDED_FOR_FILES, ClientRegistry
@@ -25,8 +28,9 @@ from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.commands import SentinelClient
 from respkv.server.sentinel.connection import SentinelConnection
 from respkv.server.sentinel.records import SentinelRecords
-from respkv.server.sentinel.selection import AnnouncedHost, Candidate, MasterSelection, Status
+from respkv.server.sentinel.selection import AnnouncedHost, Candidate, MasterSelection, Replaced, Status
 from respkv.server.session.session import Session
+from respkv.shard.replica.replica import Replica
 from respkv.system.clock import Clock
 
 log = structlog.get_logger()
@@ -41,7 +45,7 @@ def _announced_ports(config: Config) -> tuple[int, int]:
 class Sentinel(Service):
     """The Sentinel service of one node. `data_clients` are the connections of its ordinary client ports."""
 
-    messages = (Status, AnnouncedHost)
+    messages = (Status, AnnouncedHost, Replaced)
 
     def __init__(
         self,
@@ -49,6 +53,7 @@ class Sentinel(Service):
         *,
         maps: MapStore,
         router: SlotRouter,
+        replicas: Mapping[int, Replica],
         endpoints: Endpoints,
         messenger: Messenger,
         readiness: Readiness,
@@ -61,6 +66,8 @@ class Sentinel(Service):
         self._config = config
         self._maps = maps
         self._router = router
+        self._replicas = replicas
+        self._messenger = messenger
         self._status: Announced[Status] = Announced(messenger)
         self._host: Announced[AnnouncedHost] = Announced(messenger)
         self._readiness = readiness
@@ -71,20 +78,21 @@ class Sentinel(Service):
         user = User(settings.sentinel_username.encode()).changed([b"on"])
         self._user = user.with_password(settings.sentinel_password)
         self._selection = MasterSelection(router.node, *_announced_ports(settings))
-        self._records = SentinelRecords(settings.sentinel_master_name, router, endpoints, self._selection, clock)
-        self.replica_of = self._records.replica_of
+        self.records = SentinelRecords(settings.sentinel_master_name, router, endpoints, self._selection, clock)
+        self.replica_of = self.records.replica_of
         self._connections: dict[SentinelConnection, None] = {}  # oldest first
         self.capacity = ClientCapacity(config, self._connections, clock)
         self._published: object = None  # the state of the cluster when subscribers were last notified
         self._is_running = settings.sentinel_port > 0
-        self._has_been_ready = self._has_closed_clients = False
+        self._has_been_ready = self._has_closed_clients = self._is_replaced = False
 
     # -- Sentinel clients
 
     def connect(self) -> SentinelConnection:
         """Returns the protocol object for a client that the Sentinel listener has accepted."""
         session = Session(cluster_view=False, user=self._user, authenticated=self._user.open)
-        return SentinelConnection(self, SentinelClient(session, self._records, self._version, self._access))
+        client = SentinelClient(session, self.records, self._version, self._access, self._fail_over)
+        return SentinelConnection(self, client)
 
     @property
     def client_count(self) -> int:
@@ -112,12 +120,14 @@ class Sentinel(Service):
 
     # -- peers
 
-    def receive(self, peer: str, message: Status | AnnouncedHost) -> None:
+    def receive(self, peer: str, message: Status | AnnouncedHost | Replaced) -> None:
         if isinstance(message, Status):
             self._selection.receive(peer, message)
             self.refresh()
+        elif isinstance(message, Replaced):
+            self._is_replaced = True
         else:  # subscribers are told at the next refresh, because a status with new ports may follow
-            self._records.hosts[peer] = message.host
+            self.records.hosts[peer] = message.host
 
     def link_up(self, _peer: str) -> None:
         self.refresh()
@@ -135,6 +145,30 @@ class Sentinel(Service):
             is_ready = self._readiness.problem() is None
             self._update_status(is_ready=is_ready)
             self._set_master(self._selection.master if is_ready else None)
+            self._attract_leader()
+
+    def _fail_over(self) -> None:
+        """Executes SENTINEL FAILOVER. Raises RespError unless this node now names another master."""
+        if self._user.open and not self._access.open:
+            raise RespError("NOPERM SENTINEL FAILOVER disconnects clients, so it needs a login; set sentinel-password")
+        if (old := self.records.master) is None:
+            raise RespError("NOGOODSLAVE this node is not ready; ask another Sentinel port")
+        if self._selection.fail_over():
+            self.refresh()
+        if (new := self.records.master) is None or new.node == old.node:
+            remedy = "" if old.node == self._router.node else " here; ask the Sentinel port of the master"
+            raise RespError(f"NOGOODSLAVE No suitable replica to promote{remedy}")
+        self._messenger.send(old.node, Replaced(0))
+
+    def _attract_leader(self) -> None:
+        """Makes the master the preferred leader of the only shard, so that its clients' commands need no forwarding."""
+        master = self.records.master
+        node = None if master is None or self._router.only_handle is None else master.node
+        # A master of release 0.9.0 would return leadership each time.
+        if node is not None and not self._messenger.can_send(node, Replaced):
+            node = None
+        for replica in self._replicas.values():
+            replica.transfers.sentinel_master = node
 
     def _follow_options(self) -> None:
         settings = self._config.config
@@ -142,7 +176,7 @@ class Sentinel(Service):
             host = announced_address(settings.replica_announce_ip)
         except ValueError:  # the option takes any text, as in Redis, but a peer would close its link
             host = ""
-        self._records.hosts[self._router.node] = host
+        self.records.hosts[self._router.node] = host
         self._host.set(AnnouncedHost(0, host))
         self._selection.set_ports(*_announced_ports(settings))
 
@@ -150,32 +184,37 @@ class Sentinel(Service):
         members, change = {node.id for node in self._router.topology.nodes}, self._maps.current.change
         is_leaving = change is not None and self._router.node in change.leaving
         is_leaving = is_leaving or self._readiness.defers_to_healthy_node
+        if self._router.only_handle is not None:
+            is_leaving = is_leaving or self._router.node not in self._router.topology.live_shards[0].replicas
         self._selection.update(members, self._clock.unix_ms(), is_ready=is_ready, is_leaving=is_leaving)
         self._status.set(self._selection.status)
 
     def _set_master(self, master: Candidate | None) -> None:
-        if master != self._records.master:
+        if master != self.records.master:
             log.info("sentinel_master_changed", master=master.node if master is not None else None)
-            self._records.master = master
-        self._records.update_down_times()
+            self.records.master = master
+        self.records.update_down_times()
         # A new topology may give the nodes other addresses.
         ports = [
             (each.sentinel_port, each.data_port) for each in (self._selection.status, *self._selection.peers.values())
         ]
-        addresses = (self._router.topology.epoch, dict(self._records.hosts), ports)
-        state = (master, addresses, set(self._records.down_since_ms))
+        addresses = (self._router.topology.epoch, dict(self.records.hosts), ports)
+        state = (master, addresses, set(self.records.down_since_ms))
         if state != self._published:
             self._published = state
             for connection in list(self._connections):
                 connection.publish_events()
 
     def tick(self) -> None:
-        """Selects the master again, and disconnects the clients of `port` if the node is no longer ready."""
+        """Selects the master again, and disconnects the clients of `port` if they must use another node."""
         if not self._is_running:
             return
         self.capacity.tick()
         self.refresh()
         problem = self._readiness.problem()
+        if self._is_replaced:  # by now the other nodes name the successor too
+            self._is_replaced = False
+            self._close_data_clients("SENTINEL FAILOVER has replaced this one")
         if problem is None:
             self._has_been_ready, self._has_closed_clients = True, False
         elif self._has_been_ready:  # before that no client was sent here, and commands may wait for the first leader
@@ -205,7 +244,7 @@ class Sentinel(Service):
             return
         self._is_running = False
         self._update_status(is_ready=False)
-        if self._records.master is not None:
+        if self.records.master is not None:
             self._set_master(self._selection.master)
         for connection in list(self._connections):
             connection.transport.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import redis
 
+from respkv.admin.client import parse_info
 from tests.sim.cluster import Sim
 from tests.sim.node import address_of
 from tests.sim.sockets import RedisConnection
@@ -91,3 +92,70 @@ def test_the_quorum_check_succeeds_only_on_the_side_that_can_name_a_master(sim):
     assert check("b").startswith("+OK 2 usable Sentinels.")
     sim.heal()
     sim.run_until(lambda: check("a").startswith("+OK 3"), "the quorum is back")
+
+
+def fail_over(sim, name, password=""):
+    with sim.connect(name, sentinel=True) as wire:
+        if password:
+            wire(f"AUTH {password}")
+        return wire("SENTINEL FAILOVER mymaster")
+
+
+def info(sim, name):
+    return parse_info(sim.call(name, "INFO raft respkv").decode())
+
+
+def wait_until_it_leads(sim, name):
+    sim.run_until(lambda: "role=leader" in info(sim, name)["shard0"], "the master leads")
+
+
+@pytest.mark.parametrize("asks_master", [True, False])
+def test_a_manual_failover_moves_the_clients_and_the_leader(asks_master):
+    with Sim(shards=1, sentinel_port=26379) as sim:
+        old = agreed_master(sim)
+        wait_until_it_leads(sim, old)
+        clients = {name: sim.connect(name) for name in "abc"}
+        asked = old if asks_master else "abc".replace(old, "")[1]
+        assert fail_over(sim, asked) == b"OK"
+        new = master_of(sim, asked)
+        assert old != new == agreed_master(sim)
+        assert clients.pop(old).rest() == b""
+        wait_until_it_leads(sim, new)
+        assert [each("PING") for each in clients.values()] == [b"PONG"] * 2
+        assert {info(sim, name)["sentinel_master"] for name in "abc"} == {new}
+
+
+@pytest.mark.slow
+def test_the_leader_of_one_shard_stays_with_the_master_when_a_failed_node_returns():
+    with Sim(shards=1, sentinel_port=26379) as sim:
+        for _ in range(2):
+            old = agreed_master(sim)
+            sim.isolate(old, notice=True)
+            new = agreed_master(sim, "abc".replace(old, ""))
+            client = sim.connect(new)
+            wait_until_it_leads(sim, new)
+            state = info(sim, new)["shard0"].partition(",commit")[0]  # the role and the term
+            sim.heal()
+            sim.run(30)
+            assert (agreed_master(sim), client("SET key value")) == (new, b"OK")
+            assert info(sim, new)["shard0"].startswith(state)
+
+
+def test_a_node_without_a_replica_of_the_only_shard_does_not_become_the_master():
+    with Sim(nodes=2, shards=1, replicas=1, sentinel_port=26379) as sim:
+        sim.run_until(lambda: agreed_master(sim, "ab") == "a", "the node with the replica is the master")
+        assert [str(fail_over(sim, name)).split()[0] for name in "ab"] == ["NOGOODSLAVE"] * 2
+        assert agreed_master(sim, "ab") == "a"
+
+
+def test_a_node_that_is_cut_off_refuses_a_manual_failover(sim):
+    agreed_master(sim)
+    sim.isolate("a", notice=True)
+    agreed_master(sim, "bc")
+    assert str(fail_over(sim, "a")).startswith("NOGOODSLAVE")
+
+
+@pytest.mark.parametrize(("password", "expected"), [("", "NOPERM"), ("secret", "NOGOODSLAVE")])
+def test_a_manual_failover_needs_a_login_if_the_data_does(password, expected):
+    with Sim(nodes=1, sentinel_port=26379, requirepass="data-secret", sentinel_password=password) as sim:
+        assert str(fail_over(sim, "a", password)).startswith(expected)
