@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
 
 DRIFT = 0.9  # a lease lasts this fraction of the minimum election timeout
 NEVER = float("-inf")
+EXPIRED = -sys.float_info.max  # later than `NEVER`, and earlier than any reading of a clock
 
 
 @dataclass(frozen=True, slots=True)
