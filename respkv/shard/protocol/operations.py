@@ -277,6 +277,7 @@ def lookup_keys(spec: Spec, args: list[bytes]) -> Sequence[bytes]:
 
 
 def count_enclosed(commands: list[list[bytes]]) -> int:
-    """Counts the client commands after the first in each cross-shard read or transaction among valid `commands`."""
+    """Counts the client commands after the first in each cross-shard operation or merged pipeline of `commands`."""
     found = [command_of(args)[1] for args in commands if args[0] in _MAY_SPAN_SHARDS]
-    return sum(max(len(transaction_of(args).commands) - 1, 0) for args in found if args[0] in (CROSS_OP, STAMPED_OP))
+    decoded = [(args[0], transaction_of(args)) for args in found if args[0] in TRANSACTIONS]
+    return sum(len(each.commands[1:]) for name, each in decoded if name != EXEC_OP or each.is_merged)
