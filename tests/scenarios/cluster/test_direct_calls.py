@@ -44,6 +44,13 @@ def test_only_the_first_and_the_last_request_are_messages(node: Node) -> None:
     assert node.client.info("everything")["cross_shard_direct_calls"] == 19
 
 
+def test_a_command_on_two_shards_takes_no_further_message(node: Node) -> None:
+    node.client.rpush(node.b, "x", "y")
+    script = "for _ = 1, 10 do redis.call('RPOPLPUSH', ARGV[1], ARGV[2]) redis.call('RPOPLPUSH', ARGV[2], ARGV[1]) end"
+    node.client.eval(script, 0, node.b, node.c)
+    assert (sent(node, Execute), node.client.lrange(node.b, 0, -1)) == (4, ["x", "y"])
+
+
 def test_direct_calls_need_no_loop_iteration() -> None:
     with Sim(nodes=1, shards=3) as sim:
         steps, (key,) = [], sim.keys_of_shard(1)
@@ -67,14 +74,14 @@ def test_direct_calls_and_messages_see_each_others_writes() -> None:
         script = """redis.call('MSET', ARGV[1], 1, ARGV[2], 2) redis.call('INCRBY', ARGV[1], 2)
             redis.call('INCRBY', ARGV[2], 2) return redis.call('MGET', ARGV[2], ARGV[1])"""
         assert sim.client("b").eval(script, 0, local, remote) == [b"4", b"3"]
-        assert sim.info("a")["cross_shard_direct_calls"] == "1"
+        assert sim.info("a")["cross_shard_direct_calls"] == "2"
 
 
 def test_a_direct_call_keeps_its_database_and_a_sort_still_reaches_other_shards(node: Node) -> None:
     script = """redis.call('SELECT', 3) redis.call('SET', ARGV[2], 'other') redis.call('DEL', ARGV[1])
         redis.call('RPUSH', ARGV[1], ARGV[2]) return redis.call('SORT', ARGV[1], 'BY', 'nosort', 'GET', '*')"""
     assert node.client.eval(script, 0, node.b, node.c) == ["other"]
-    assert (node.client.keys(), node.sim.client("a", db=3).llen(node.b), node.stats.direct_calls) == ([], 1, 1)
+    assert (node.client.keys(), node.sim.client("a", db=3).llen(node.b), node.stats.direct_calls) == ([], 1, 4)
 
 
 def test_other_clients_are_served_during_endless_calls_and_can_kill_the_script(gathered: Sim) -> None:
