@@ -142,6 +142,22 @@ def test_the_scripts_that_arrive_during_a_commit_share_the_next(shards):
         assert log_entries(sim) - before == (2 if len(shards) == 1 else 10)
 
 
+def test_the_clients_that_a_round_answers_join_those_that_wait_on_their_connection():
+    with Sim(nodes=1, shards=3) as sim, sim.connect("a") as client:
+        count = script(COUNT, keys_on(sim, [1, 2]))
+        client(count)
+        sim.run(0.1)
+        before = log_entries(sim)
+        client.send(count, count)
+        sim.run(0.0005)
+        client.send(count, count)
+        assert client.replies(2) == [b"2", b"3"]
+        client.send(count, count)
+        assert client.replies(4) == [b"4", b"5", b"6", b"7"]
+        sim.run(0.1)
+        assert log_entries(sim) - before == 10
+
+
 @finds("merged_pipeline_overtaken")
 def test_a_later_command_waits_for_the_merged_pipeline():
     with Sim(shards=2) as sim:

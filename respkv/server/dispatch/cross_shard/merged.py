@@ -18,6 +18,7 @@ units are treated like its backlog (`respkv.server.clients.departed`).
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from itertools import accumulate
 from typing import Any, Final
@@ -29,7 +30,7 @@ from respkv.commands.core.table import COMMANDS
 from respkv.reply import Reply, RespError
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.departed import commands_to_finish
-from respkv.server.clients.flow_control import HELD
+from respkv.server.clients.flow_control import HELD, READ_AHEAD_COMMANDS
 from respkv.server.dispatch.call import Call, Later
 from respkv.server.dispatch.cross_shard.route import RETRY_S, CrossShardRoute
 from respkv.server.dispatch.handlers import Handlers
@@ -44,6 +45,10 @@ from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, asks_for_coordi
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import Messages, aborted_unit, is_not_run, message_index
 
+COLLECT_S: Final = 0.001
+"""How long a connection's waiting commands are held after its round, so that those that its replies cause join them.
+Otherwise the clients of a shared connection alternate between two half-full rounds. The next round could not begin
+meanwhile, because the participants are settling."""
 _FINAL_FAILURES: Final = (errors.Failure.TIMEOUT, errors.Failure.UNAVAILABLE)
 
 
@@ -121,8 +126,16 @@ class MergedPipeline:
     def _end(self, fault: RespError | None) -> None:
         if fault is not None:
             self._fail(len(self._units), fault)
-        self._batch.connection.flow.clear(HELD)
+        connection = self._batch.connection
+        if 0 < len(connection.flow.backlog) < READ_AHEAD_COMMANDS and self._has_committed_round:
+            asyncio.get_running_loop().call_later(COLLECT_S, connection.resume, HELD)
+        else:
+            connection.flow.clear(HELD)
         finish(self._batch)
+
+    @property
+    def _has_committed_round(self) -> bool:
+        return len(_shards_of(self._units)) > 1 and any(unit.is_write for unit in self._units)
 
     def _run(self, end: int) -> Steps[None]:
         """Answers the units before index `end`."""
@@ -173,7 +186,7 @@ class MergedPipeline:
         first_message = next((at for at, unit in enumerate(units) if not unit.shards and unit.has_message), len(units))
         if first_message == len(units):
             return units
-        handles = set[ShardHandle]().union(*(unit.shards for unit in units))
+        handles = _shards_of(units)
         if (handles.pop() if len(handles) == 1 else self._route.router.handles[COORDINATOR_SHARD]).leads:
             return units
         for at in range(first_message + 1, len(units)):
@@ -256,6 +269,10 @@ class MergedPipeline:
             is_exec_refused = unit.enclosing and errors.is_admission_error(error)
             self._batch.put(unit.token, errors.exec_abort_because(error) if is_exec_refused else error)
             self._answered += 1
+
+
+def _shards_of(units: list[Unit]) -> set[ShardHandle]:
+    return set[ShardHandle]().union(*(unit.shards for unit in units))
 
 
 def _fails_the_rest(error: RespError) -> bool:
