@@ -44,16 +44,20 @@ class User:
     """A user's credentials and selectors.
 
     Attributes:
+        commands: how many its clients have sent to this node. It is the only attribute that changes during use.
         passwords: the SHA-256 hash of each password, in hexadecimal.
         open: whether any password is accepted (`nopass`).
         sanitize: the `sanitize-payload` flag, or None if unset. It has no effect: RESTORE always validates payloads.
         selectors: the root selector, which has the rules outside parentheses, followed by those given in parentheses.
     """
 
-    __slots__ = ("_key_prefixes", "enabled", "everything", "name", "open", "passwords", "sanitize", "selectors")
+    __slots__ = (
+        "_key_prefixes", "commands", "enabled", "everything", "name", "open", "passwords", "sanitize", "selectors",
+    )  # fmt: skip
 
     def __init__(self, name: bytes, every_channel: bool = False) -> None:
         self.name = name
+        self.commands = 0
         self.sanitize: bool | None = None
         self.everything = False
         """Whether the user is unrestricted, so that permission checks can be skipped."""

@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from respkv.admin.busiest import busiest
 from respkv.admin.overview import NodeStatus, Watcher, node_order
 from respkv.admin.summary import NodeSummary, summarize
 from respkv.histogram import REQUEST_KINDS, percentiles
@@ -49,6 +50,7 @@ def sample_cluster(watcher: Watcher) -> dict[str, Any]:
     return data | {
         "time": time.time(),
         "latency": _latency(nodes),
+        "busiest": busiest(nodes),
         "nodes": [_node(*each) for each in zip(nodes, summary.nodes, strict=True)],
         "slow": sorted(slow, key=lambda entry: -entry["time"])[:SLOWLOG_ENTRIES],
     }
@@ -133,6 +135,7 @@ def _by_command(info: dict[str, str]) -> dict[str, dict[str, float]]:
 
 
 def _slow(node: NodeStatus, entry: Any) -> dict[str, Any]:
-    _, at, took_us, words, client, *_ = entry
+    _, at, took_us, words, address, name, *_ = entry
     command = " ".join(printable(word[:_WORD_MAX]) for word in words)
-    return {"node": node.node, "time": at, "us": took_us, "command": command, "client": printable(client)}
+    client = {"client": printable(address), "client_name": printable(name)}
+    return {"node": node.node, "time": at, "us": took_us, "command": command} | client

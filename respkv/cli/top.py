@@ -11,6 +11,7 @@ import select
 import termios
 import time
 import tty
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, Self
 
@@ -37,6 +38,7 @@ from respkv.config import ConfigError
 _STDIN: Final = 0
 _COMMANDS: Final = 12
 _BUSIEST: Final = 3
+_LOAD_ROWS: Final = 4  # of each kind
 _BARS: Final = " ▁▂▃▄▅▆▇█"
 _HISTORY: Final = 60
 _EVERY_S_MAX: Final = 3600
@@ -116,9 +118,8 @@ def _command_deltas(now: dict[str, Any], before: dict[str, Any]) -> dict[str, di
         earlier = _previous_sample(node, before)["by_command"]
         for name, each in node["by_command"].items():
             last, total = earlier.get(name, _NO_CALLS), found.setdefault(name, dict(_NO_CALLS))
-            if (calls := each["calls"] - last["calls"]) > 0:
-                total["calls"] += calls
-                total["us"] += max(0, each["us"] - last["us"])
+            total["calls"] += max(0, each["calls"] - last["calls"])
+            total["us"] += max(0, each["us"] - last["us"])  # a 0.9.0 leader has the time of other nodes' calls
             total["p99_us"] = max(total["p99_us"], each["p99_us"])
     return found
 
@@ -135,7 +136,7 @@ def _screen(now: dict[str, Any], before: dict[str, Any], history: list[float]) -
     rate = (f"{history[-1]:,.0f} commands/s", "bold"), (f" and {monitoring:,.0f}/s for monitoring  ", "dim")
     head = Text.assemble(*rate, (bars, "cyan"))
     cross_shard = [_cross_shard(now, before, seconds, history[-1])] if len(now["shards"]) > 1 else []
-    optional = _overload(now, before, seconds), _cold_reads(now, before, seconds)
+    optional = _load(now["busiest"]), _overload(now, before, seconds), _cold_reads(now, before, seconds)
     tables = [_nodes(now, before), *(table for table in optional if table.rows)]
     tables += _shards(now, before, seconds), _commands(called, seconds), _slow(now)
     return Group(_latency(now), head, *cross_shard, *_notices(now), *map(Fitted, tables))
@@ -191,7 +192,7 @@ def _notices(now: dict[str, Any]) -> list[Text]:
         if problem := node["error"] or node["not_ready"]:
             lines.append(cell(message(f"{node['node']}: {problem}"), "red"))
     lines += [cell(f"{name}: {describe_downtime(since)}", "red") for name, since in now["down_since"].items()]
-    lines += [cell(message(f"note: {note}")) for note in now["notes"]]
+    lines += [cell(message(f"note: {note}")) for note in (*now["notes"], *now["busiest"]["notes"])]
     return lines + [cell(message(f"warning: {warning}"), "yellow") for warning in now["warnings"]]
 
 
@@ -233,6 +234,21 @@ def _overload(now: dict[str, Any], before: dict[str, Any], seconds: float) -> Ta
 
 def _busiest(shares: dict[str, float]) -> Text:
     return Text("\n").join([cell(f"{share:4.0%} {name}") for name, share in shares.items()][:_BUSIEST])
+
+
+def _load(busiest: dict[str, Any]) -> Table:
+    """Returns one table of the busiest clients, users and keys, because three would fill the screen."""
+    table = _table("Busiest, last 10 s", "kind", "commands/s", "slow ms/s")
+    table.add_column("name", overflow="fold")
+    names: dict[str, Callable[[dict[str, Any]], str]] = {
+        "client": lambda row: f"{row['name']} {row['user']}@{row['host']} on {', '.join(row['nodes'])}".lstrip(),
+        "user": lambda row: row["user"],
+        "key": lambda row: row["key"] + (f" in database {row['db']}" if row["db"] else ""),
+    }
+    for kind, name_of in names.items():
+        for row in busiest[f"{kind}s"][:_LOAD_ROWS]:
+            table.add_row(kind, f"{row['commands_per_s']:,.0f}", f"{row['slow_ms_per_s']:,.0f}", cell(name_of(row)))
+    return table
 
 
 def _cold_reads(now: dict[str, Any], before: dict[str, Any], seconds: float) -> Table:
@@ -287,11 +303,12 @@ def _commands(called: dict[str, dict[str, float]], seconds: float) -> Table:
 
 
 def _slow(now: dict[str, Any]) -> Table:
-    table = _table("Slow commands", "time", "node", "ms")
+    table = _table("Slow commands", "time", "node", "ms", "client")
     table.add_column("command", overflow="fold")
     for entry in now["slow"][:5]:
         at = time.strftime("%H:%M:%S", time.localtime(entry["time"]))
         command = cell(entry["command"])
         command.no_wrap, command.overflow = True, "ellipsis"  # its arguments could fill the screen
-        table.add_row(at, cell(entry["node"]), f"{entry['us'] / 1000:,.1f}", command)
+        client = cell(entry["client_name"] or entry["client"])
+        table.add_row(at, cell(entry["node"]), f"{entry['us'] / 1000:,.1f}", client, command)
     return table

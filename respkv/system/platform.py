@@ -46,7 +46,6 @@ _BTRFS_SPACES_MAX: Final = 32
 _AT_FDCWD: Final = -100
 _RENAME_NOREPLACE: Final = 1
 _TCP_INFO_BYTES: Final = 136
-_TCP_INFO_BYTES_ACKED: Final = 120  # offset in struct tcp_info; bytes_received follows it
 _TCP_INFO_LAST_DATA_RECV: Final = 52
 _JIFFY_MS_MAX: Final = 10
 _TCP_LISTEN: Final = "0A"  # the state column of /proc/net/tcp
@@ -330,16 +329,6 @@ def cork(sock: Any) -> None:
     """Holds back partial TCP segments, so that the last data and the FIN travel together. The fallback does nothing."""
     with suppress(OSError, AttributeError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
-
-
-def tcp_bytes(sock: Any) -> tuple[int, int]:
-    """The bytes that a connected TCP socket has received and sent; zeros for other sockets and without TCP_INFO."""
-    try:
-        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
-        sent, received = struct.unpack_from("QQ", info, _TCP_INFO_BYTES_ACKED)
-    except (OSError, struct.error, AttributeError):
-        return 0, 0
-    return received, sent
 
 
 def since_last_receive_s(sock: Any) -> float:

@@ -3,7 +3,7 @@
 Each test runs on the leader, on a follower and on a node without a replica, with reads that arrive one by one and with
 reads of many clients that arrive in one loop iteration. It states the result, or compares it with the leader's.
 
-The leader executes the read, so it counts the hit or miss, records a script's calls, and has the slow log entry.
+The leader executes the read, so it counts the hit or miss, and records a script's calls.
 """
 
 from __future__ import annotations
@@ -205,15 +205,14 @@ def slow_reads(sim, name):
     return sorted(tuple(map(bytes.decode, each)) for each in entries if each[0].startswith((b"GET", b"LRANGE")))
 
 
-def test_a_slow_read_is_logged_by_the_leader_with_its_client_or_its_node(route):
+def test_a_slow_read_is_logged_with_its_client_on_the_clients_node(route):
     with started(route) as clients:
         sim, wires = clients.sim, [clients.connect(), clients.connect(user="app", database=1), clients.connect()]
         costs.charge(sim.world, lambda _, args: 0.02 * (args[0] == b"LRANGE"))
         replies = clients.call(wires, ["GET app:s", "LRANGE app:l 0 0", "GET other"])
         assert replies == [b"value0", [b"1"], b"other0"]
-        client = (address(wires[1]), "app-3-1") if route.node == LEADER else (f"node {route.node}", "")
         logged = {name: entries for name in sim.running if (entries := slow_reads(sim, name))}
-        assert logged == {LEADER: [("LRANGE app:l 0 0", *client)]}
+        assert logged == {route.node: [("LRANGE app:l 0 0", address(wires[1]), "app-3-1")]}
 
 
 def test_a_slow_log_threshold_of_zero_logs_each_read_with_its_client(route):

@@ -168,7 +168,6 @@ def test_an_embedded_server_keeps_its_data_without_linux_calls(tmp_path: Path) -
         info = client.info("everything")
         assert info["used_memory_rss"] > 1 << 20
         assert info["used_cpu_user_main_thread"] > 0
-        assert info["total_net_input_bytes"] == 0
     with server, server.client() as client:
         assert client.get("key:3") == b"39 " * 30_000
 

@@ -238,7 +238,10 @@ class UsersInForce:
 
     def _enforce(self) -> None:
         """Derives the users in force."""
-        self.users = users = _NOBODY if self.is_unreadable else self._with_edits(self._stored)
+        users = _NOBODY if self.is_unreadable else self._with_edits(self._stored)
+        for name, user in users.items():
+            user.commands = self.users[name].commands if name in self.users else 0
+        self.users = users
         if self._overridden and not self.is_unreadable:
             overridden = self.configured.overridden(users)
             self._overridden = {option: names for option, names in overridden.items() if option in self._overridden}

@@ -34,7 +34,6 @@ class ClientRegistry(Mapping[int, Connection]):
     Args:
         message_bytes: returns the size of a client's unsent push messages.
         on_unsubscribe: ends a client's subscriptions, tracking and monitoring.
-        on_departed: is called before the socket closes, if the client stays registered to finish its backlog.
         on_remove: releases the other resources of a client that has disconnected.
         probe_response: answers a health probe when `maxclients` is reached.
 
@@ -53,14 +52,12 @@ class ClientRegistry(Mapping[int, Connection]):
         clock: Clock,
         *,
         on_unsubscribe: Callable[[Connection], None],
-        on_departed: Callable[[Connection], None],
         on_remove: Callable[[Connection], None],
         probe_response: ProbeResponse,
     ) -> None:
         self.clock = clock
         self.slow_path_reasons = self.in_cluster_view = 0
         self._on_unsubscribe = on_unsubscribe
-        self.on_departed = on_departed
         self._on_remove = on_remove
         self._connections: dict[int, Connection] = {}
         self.capacity = ClientCapacity(config, self._connections, clock, probe_response)

@@ -15,6 +15,7 @@ from os import write
 from typing import Final, Protocol
 
 from respkv.server.clients.reply_memory import ReplyMemory
+from respkv.server.session.session import Session
 
 DIRECT_BYTES: Final = 64 << 10  # a larger write may be partial, and its remainder would have to be copied
 
@@ -22,6 +23,7 @@ DIRECT_BYTES: Final = 64 << 10  # a larger write may be partial, and its remaind
 class Recipient(Protocol):
     """The part of a connection that the writer uses."""
 
+    session: Session
     transport: asyncio.Transport | None
     direct_fd: int
     flush_scheduled: bool
@@ -101,9 +103,11 @@ class ReplyWriter:
             transport, sent = connection.transport, 0
             if transport is None:
                 continue
+            size = len(data)
+            connection.session.sent_bytes += size
             # Writing to the descriptor is faster than the transport, and keeps the order while its buffer is empty.
             if (
-                len(data) <= DIRECT_BYTES
+                size <= DIRECT_BYTES
                 and connection.direct_fd >= 0
                 and not (transport.get_write_buffer_size() or transport.is_closing())
             ):
@@ -111,7 +115,7 @@ class ReplyWriter:
                     sent = write(connection.direct_fd, data)
                 except OSError:  # the transport gets the same error and handles it
                     sent = 0
-            if sent < len(data):
+            if sent < size:
                 connection.send(data[sent:])
         if self.watchers:
             self.watchers = [watcher for watcher in self.watchers if not watcher()]
@@ -121,4 +125,5 @@ class ReplyWriter:
         self.send_queued()
         self._stats.writes += len(chunks)
         for chunk in chunks:
+            connection.session.sent_bytes += len(chunk)
             connection.send(chunk)

@@ -142,7 +142,7 @@ def client_list(call: Call, router: SlotRouter, clients: ClientRegistry, access:
 def _listing(call: Call, router: SlotRouter, clients: ClientRegistry, connections: Iterable[Connection]) -> Verbatim:
     now, listed = clients.clock.now(), list(connections)
     lines = [
-        line_of(router, c, now, command_name(call.args), _with_current_command(call, held))
+        line_of(router, c, now, command_name(call.args), _with_current_command(call, held), call.token)
         if c is call.connection
         else line_of(router, c, now, c.session.last_command, held)
         for c, held in zip(listed, clients.buffers(listed), strict=True)

@@ -19,12 +19,14 @@ def client_line(clients: ClientRegistry, router: SlotRouter, connection: Connect
     return line_of(router, connection, clients.clock.now(), command, held)
 
 
-def line_of(router: SlotRouter, connection: Connection, now: float, last_command: str, held: Buffers) -> bytes:
-    """Formats one client as Redis 7.0 does, plus the library name and version that Redis 7.2 adds.
+def line_of(
+    router: SlotRouter, connection: Connection, now: float, last_command: str, held: Buffers, in_burst: int = 0
+) -> bytes:
+    """Formats one client as Redis 7.0 does, plus some fields of later versions.
 
     `held` has the sizes of the client's buffers. They have no spare capacity, so `qbuf-free` is 0, and `rbs` and `rbp`
     (the reply buffer's size and peak) equal `obl` (its used length). `tot-mem` counts buffered data only, without the
-    few KiB of fixed overhead per client.
+    few KiB of fixed overhead per client. `in_burst` counts the commands that it has executed in the current burst.
     """
     session = connection.session
     names = session.subscriptions.names if session.subscriptions is not None else ((), (), ())
@@ -62,6 +64,9 @@ def line_of(router: SlotRouter, connection: Connection, now: float, last_command
         "lib-name": session.lib_name.decode(),
         "lib-ver": session.lib_version.decode(),
         "watch": len(session.watched),
+        "tot-net-in": session.received_bytes,
+        "tot-net-out": session.sent_bytes,
+        "tot-cmds": session.commands + in_burst,
     }
     return " ".join(f"{name}={value}" for name, value in fields.items()).encode()
 

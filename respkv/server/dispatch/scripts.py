@@ -146,7 +146,7 @@ class ScriptBridge:
             self._feed.script_read(self._shard, mark, own)
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
-        self._timekeeper.called(spec, args, seconds)
+        self._timekeeper.called(spec, args, database, seconds)
         if self._monitors.connections:
             self._monitors.show("lua", spec, args, database)
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 
 from respkv.cluster.comparison import ComparisonReport
 from respkv.histogram import Histogram
+from respkv.printable import printable
 from respkv.search import libraries
 from respkv.server.metrics.backup import BACKUP_GAUGES
 from respkv.server.metrics.certificates import CERTIFICATE_GAUGES
@@ -28,6 +30,13 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     metrics, stats = Metrics(), sources.stats
     metrics.register("build_info", "1, with the node's release.", lambda: {(__version__,): 1}, labels=("version",))
     metrics.register("commands_total", "Commands received from clients.", lambda: stats.commands, kind="counter")
+    metrics.register(
+        "user_commands_total",
+        "Commands of the clients of each ACL user.",
+        lambda: _commands_by_user(sources),
+        kind="counter",
+        labels=("user",),
+    )
     metrics.register("errors_total", "Error replies to clients.", lambda: stats.errors, kind="counter")
     metrics.register(
         "keyspace_hits_total", "Key lookups that found the key.", lambda: sources.lookups[0], kind="counter"
@@ -172,6 +181,13 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
         lambda replica: int(any(indexer.index.has_upkeep for indexer in replica.machine.indexes.started)),
     ),
 )
+
+
+def _commands_by_user(sources: MetricSources) -> Counter[tuple[str, ...]]:
+    counts: Counter[tuple[str, ...]] = Counter()
+    for user in sources.access.users.values():
+        counts[(printable(user.name),)] += user.commands  # two names may be escaped alike
+    return counts
 
 
 def _by_shard(sources: MetricSources, read: Callable[[Replica], float]) -> Callable[[], dict[tuple[str, ...], float]]:

@@ -5,7 +5,7 @@ A duration in nanoseconds is bucketed by its four most significant bits, so a pe
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 _STEPS_BITS: Final = 3
@@ -32,17 +32,35 @@ class LatencyHistogram:
 
     def __init__(self) -> None:
         self._counts: dict[int, int] = {}
-        self.count = 0
+        self._added = self._corrected = 0
+
+    @property
+    def count(self) -> int:
+        return max(self._added, self._corrected)
 
     def add(self, seconds: float, times: int = 1) -> None:
         bucket = _bucket(int(seconds * 1e9))
         self._counts[bucket] = self._counts.get(bucket, 0) + times
-        self.count += times
+        self._added += times
+
+    def correct(self, seconds: float) -> None:
+        """Records `seconds` in place of the shortest duration, which may be added before or after this call."""
+        bucket = _bucket(int(seconds * 1e9))
+        self._counts[bucket] = self._counts.get(bucket, 0) + 1
+        self._corrected += 1
+
+    def _ordered(self) -> Iterator[tuple[int, int]]:
+        """Yields the buckets and their counts, without the durations that were replaced."""
+        replaced = min(self._added, self._corrected)
+        for bucket, count in sorted(self._counts.items()):
+            if count > replaced:
+                yield bucket, count - replaced
+            replaced = max(0, replaced - count)
 
     def percentiles(self, requested: Sequence[float]) -> list[float]:
         """Returns the duration, in microseconds, at each of the `requested` percentiles."""
         found = []
-        ordered = sorted(self._counts.items())
+        ordered = list(self._ordered())
         for percent in requested:
             left, bound = max(1, round(self.count * percent / 100)), 0
             for bucket, count in ordered:
@@ -60,7 +78,7 @@ class LatencyHistogram:
         """
         found: dict[int, int] = {}
         bound_ns, seen, shown = _FIRST_NS, 0, 0
-        for bucket, count in sorted(self._counts.items()):
+        for bucket, count in self._ordered():
             while _bound_ns(bucket) >= bound_ns:
                 if seen > shown:
                     found[bound_ns // 1000] = shown = seen

@@ -17,6 +17,7 @@ from respkv.system.clock import Clock
 
 ARGUMENTS_MAX: Final = 32
 ARGUMENT_BYTES_MAX: Final = 128
+_COMPLETED_MAX: Final = 128  # how many of the newest entries `complete` searches
 
 
 class Entry(NamedTuple):
@@ -26,6 +27,7 @@ class Entry(NamedTuple):
     args: list[bytes]
     address: bytes
     name: bytes
+    is_partial: bool = False  # it has only the time that the command took to forward
 
 
 class Slowlog:
@@ -43,10 +45,19 @@ class Slowlog:
         """Changes the maximum length, and drops the oldest entries beyond it."""
         self._entries = deque(self._entries, maxlen=length_max)
 
-    def add(self, args: Sequence[bytes], seconds: float, address: str, name: bytes) -> None:
-        entry = Entry(self._next, int(self._unix_s()), int(seconds * 1e6), trimmed(args), os.fsencode(address), name)
+    def add(self, args: list[bytes], seconds: float, address: str, name: bytes, *, is_partial: bool = False) -> None:
+        """`args` must be `trimmed`."""
+        at_s, micros = int(self._unix_s()), int(seconds * 1e6)
+        self._entries.append(Entry(self._next, at_s, micros, args, os.fsencode(address), name, is_partial))
         self._next += 1
-        self._entries.append(entry)
+
+    def complete(self, args: list[bytes], seconds: float, address: str) -> bool:
+        """Adds a command's execution time to its partial entry. Returns False if it has none."""
+        for age, entry in enumerate(self.newest(_COMPLETED_MAX), 1):
+            if entry.is_partial and (entry.args, entry.address) == (args, os.fsencode(address)):
+                self._entries[-age] = entry._replace(micros=entry.micros + int(seconds * 1e6), is_partial=False)
+                return True
+        return False
 
     def newest(self, count: int) -> list[Entry]:
         """Returns up to `count` entries, newest first, or all entries if `count` is -1."""

@@ -86,6 +86,8 @@ class MetricSources:
         """Resets the counters, as CONFIG RESETSTAT does."""
         self.stats.reset()
         self.traffic.reset()
+        for user in self.access.users.values():
+            user.commands = 0
         self.cross_shard.reset()
         self.migration.reset()
         self.evictor.reset_stats()

@@ -2,7 +2,7 @@
 
 As in Redis, a command's time is the time for which it occupied the event loop; waiting for the disk, other nodes or
 other clients is excluded. Commands on the general route are timed individually. Those on the batched route share their
-total time equally. A write's execution time on the shard's leader is added only if it was slow.
+total time equally. The execution time on a shard's leader is added only if it was slow.
 """
 
 from __future__ import annotations
@@ -73,6 +73,13 @@ class Stats:
         stats.seconds += seconds * times
         if self.tracking:
             stats.times.add(seconds, times)
+
+    def timed(self, spec: Spec, seconds: float) -> None:
+        """Adds the execution time of a call that `ran` counts with only a small part of its time."""
+        stats = self.by_command[spec]
+        stats.seconds += seconds
+        if self.tracking:
+            stats.times.correct(seconds)
 
     def error(self, spec: Spec | None, error: RespError, *, ran: bool = True) -> None:
         """Records an error reply to the command `spec` (None if unknown).

@@ -1,8 +1,7 @@
 """Network traffic to and from clients and peers.
 
-Client byte counts come from the kernel (Linux's TCP_INFO), so reads and writes need no counting. Bytes sent exclude
-those that the client has not yet acknowledged. The counts are zero for non-TCP sockets and on systems without TCP_INFO.
-Only the sockets of recently active clients are read. Peer links count their own traffic.
+Each client's session counts its bytes, and only those of recently active clients are read. Peer links count their own
+traffic.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ from typing import Final, NamedTuple
 from respkv.peers.peers import Peers
 from respkv.server.clients.activity import ClientActivity
 from respkv.server.clients.connection import Connection
-from respkv.system import platform
 from respkv.system.clock import Clock
 
 _REFRESH_S: Final = 1.0
@@ -41,7 +39,6 @@ class Traffic:
         self._peers = peers
         self._received_bytes = self._sent_bytes = 0
         self._counted: dict[Connection, Bytes] = {}
-        self._changing: set[Connection] = set()  # read again, because their last replies may be acknowledged later
         self._baseline = _ZERO
         self._read_at = float("-inf")
         self._total = _ZERO
@@ -51,17 +48,14 @@ class Traffic:
         """Adds the final byte counts of a client connection that is closing."""
         self._count(connection)
         self._counted.pop(connection, None)
-        self._changing.discard(connection)
 
-    def _count(self, connection: Connection) -> bool:
-        """Adds a client's traffic since it was last counted, and returns whether there was any."""
-        before, now = self._counted.get(connection, (0, 0)), platform.tcp_bytes(connection.socket)
-        if now <= before:  # a closed socket gives zeros
-            return False
+    def _count(self, connection: Connection) -> None:
+        """Adds a client's traffic since it was last counted."""
+        session = connection.session
+        before, now = self._counted.get(connection, (0, 0)), (session.received_bytes, session.sent_bytes)
         self._received_bytes += now[0] - before[0]
         self._sent_bytes += now[1] - before[1]
         self._counted[connection] = now
-        return True
 
     def total(self) -> Flow:
         """Returns the bytes since startup or the last `reset`. The counts are refreshed at most once per second."""
@@ -74,7 +68,8 @@ class Traffic:
 
     def _read(self) -> Flow:
         counts = self._peers.counts
-        self._changing = set(filter(self._count, self._changing.union(self._clients.take_recent())))
+        for connection in self._clients.take_recent():
+            self._count(connection)
         return Flow(self._received_bytes, self._sent_bytes, counts.received_bytes, counts.sent_bytes)
 
     def reset(self) -> None:

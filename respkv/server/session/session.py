@@ -29,6 +29,15 @@ class Session:
     Without `client_id`, as on the Sentinel port, its ID is unique only in this process.
     """
 
+    # An instance with over 30 attributes would otherwise get a dictionary of its own, which is larger and slower.
+    __slots__ = (
+        "address", "authenticated", "blocked", "cluster_view", "commands", "created_at", "database", "expects_debugger",
+        "id", "is_tls", "is_unix", "known_masters", "last_args", "last_at", "lib_name", "lib_version", "local_address",
+        "logged_in", "map_generation", "monitors", "name", "no_evict", "no_touch", "opened_generation", "protocol",
+        "readonly", "received_bytes", "refused_generation", "replconf", "reply_mode", "sent_bytes", "subscriptions",
+        "tracker", "transaction", "user", "watched",
+    )  # fmt: skip
+
     def __init__(self, *, cluster_view: bool, user: User, authenticated: bool, client_id: int | None = None) -> None:
         self.id = client_id or next(_ids)
         self.cluster_view = cluster_view
@@ -37,6 +46,8 @@ class Session:
         self.is_unix = self.is_tls = False
         self.created_at = self.last_at = 0.0  # until `ClientRegistry.admit` sets them
         self.last_args: Sequence[bytes] = ()  # the leading arguments of the last command
+        self.commands = 0  # executed or submitted, before the current burst
+        self.received_bytes = self.sent_bytes = 0
         self.lib_name = b""
         self.lib_version = b""
         self.subscriptions: Subscriptions | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from respkv.reply import Reply, RespError
 from respkv.shard.overload.costs import Signature
@@ -12,6 +12,15 @@ from respkv.storage.fetching import Fetch
 
 OnReply = Callable[[Any], object]
 OnError = Callable[[RespError], object]
+
+
+class RemoteClient(NamedTuple):
+    """The client of the command at `position` in a request that `node` has forwarded, or in its round."""
+
+    node: str
+    request: int
+    position: int
+    is_round: bool = False
 
 
 class Caller:
@@ -50,6 +59,10 @@ class Caller:
     def client_of(self, token: int) -> Any:
         """Returns the client of the command that was submitted with `token`."""
         return self.client
+
+    def origin_of(self, token: int) -> Any:
+        """Works like `client_of`, but returns a `RemoteClient` for a forwarded command."""
+        return self.client_of(token)
 
     def sender_of(self, token: int) -> Any:
         """Returns the one of `senders` that has submitted the command with `token`."""

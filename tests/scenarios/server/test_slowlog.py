@@ -39,7 +39,7 @@ def test_a_command_for_several_shards_is_logged_once(nodes: int, shards: int) ->
             sim.call(node, "CONFIG SET slowlog-log-slower-than 0")
             for line in lines:
                 sim.call(node, line)
-            own = [entry for entry in sim.call(node, "SLOWLOG GET -1") if entry[4] != b"node a"]
+            own = sim.call(node, "SLOWLOG GET -1")
             assert [b" ".join(entry[3]).decode() for entry in own[-2::-1]] == lines
 
 

@@ -84,7 +84,9 @@ def test_latency_doctor_reports_spikes_and_gives_advice() -> None:
 def test_a_slow_transaction_is_recorded_as_a_command_event() -> None:
     timekeeper = Timekeeper(Stats(stopped_clock()), stopped_clock())
     timekeeper.configure(Config(latency_monitor_threshold_ms=1))
-    timekeeper.applied_slowly("n2", exec_args([], [[b"SET", b"k", b"v"]]), 1.0)
+    timing = timekeeper.executed(exec_args([], [[b"SET", b"k", b"v"]]), 1.0)
+    assert timing is not None
+    timekeeper.record("n2", timing)
     assert list(timekeeper.latency.events) == ["command"]
     assert [(entry.args[0], entry.address) for entry in timekeeper.slowlog.newest(-1)] == [(b"EXEC", b"node n2")]
 

@@ -11,6 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from respkv import errors
+from respkv.acl.user import default_user
 from respkv.commands.core.table import COMMANDS, Growth
 from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.values import ReadNeedsLog
@@ -119,6 +120,7 @@ class World:
         self.timekeeper = Timekeeper(self.stats, clock)
         self.timekeeper.configure(cast("Any", SimpleNamespace(
             slowlog_slower_than_us=10_000, slowlog_length_max=9, latency_monitor_threshold_ms=0, latency_tracking=True,
+            rename_command=(),
         )))  # fmt: skip
         self.woken = 0
         self.budget = Budget(clock)
@@ -156,7 +158,7 @@ class World:
             executor=self.runner,
             writer=self.writer,
             registry=Mock(slow_path_reasons=0),
-            access=Mock(open=True),
+            access=Mock(open=True, initial_user=default_user),
             limits=Limits(),
             cluster_view=cluster_view,
         )
@@ -198,7 +200,7 @@ def test_a_small_read_schedules_a_loop_iteration_and_waits_for_it(world: World) 
 
 
 def test_a_loop_iteration_takes_a_bounded_number_of_clients_but_a_closing_one_at_once(world: World) -> None:
-    registry, access = Mock(slow_path_reasons=0), Mock(open=True)
+    registry, access = Mock(slow_path_reasons=0), Mock(open=True, initial_user=default_user)
     parts = {"executor": world.runner, "writer": world.writer, "registry": registry, "access": access}
     clients = [Connection(**parts, limits=Limits(), cluster_view=False) for _ in range(ARRIVALS_MAX + 3)]
     for client in clients:

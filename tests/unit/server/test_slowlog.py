@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
+from respkv.acl.user import User
 from respkv.commands.core.table import COMMANDS
 from respkv.config import Config
 from respkv.server.events.monitor import redacted
@@ -79,11 +80,13 @@ def test_very_slow_commands_are_logged_by_name() -> None:
     time = ManualTime()
     timekeeper = Timekeeper(Stats(time.clock), time.clock)
     timekeeper.configure(Config())
-    client: Any = SimpleNamespace(session=SimpleNamespace(address="1.2.3.4:5", name=b"me"))
+    client: Any = SimpleNamespace(session=SimpleNamespace(address="1.2.3.4:5", name=b"me", database=0, user=User(b"u")))
     with capture_logs() as events:
         for seconds in (0.05, 0.25):
             timekeeper.took(client, COMMANDS[b"GET"], [b"GET", b"secret"], seconds)
-        timekeeper.applied_slowly("n2", [b"SET", b"secret", b"secret"], 2.0)
+        timing = timekeeper.executed([b"SET", b"secret", b"secret"], 2.0)
+        assert timing is not None
+        timekeeper.record("n2", timing)
     slow = {"event": "slow_command", "log_level": "warning"}
     assert events == [  # the arguments must not appear
         slow | {"command": "get", "took_ms": 250, "address": "1.2.3.4:5"},

@@ -1,0 +1,48 @@
+"""Adds up the `INFO busiest` of all nodes: the clients, users and keys that cause most of the cluster's load."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+from urllib.parse import unquote_to_bytes
+
+from respkv.admin.overview import NodeStatus
+from respkv.printable import printable
+from respkv.shard.overload.costs import CHEAP_S
+
+ROWS_MAX: Final = 10
+_RATES: Final = ("commands_per_s", "slow_ms_per_s")
+
+
+def busiest(nodes: Sequence[NodeStatus]) -> dict[str, Any]:
+    """Returns the `clients`, `users` and `keys` with the most load, busiest first, and `notes` on what they leave out.
+
+    Each row has `commands_per_s`, `slow_ms_per_s`, and the `nodes` that have reported it. Names are printable.
+    """
+    notes = []
+    if any(node.info.get("hidden_keys", "0") != "0" for node in nodes):
+        notes.append("some busy keys are not shown, because this user may not read them")
+    if silent := [node.node for node in nodes if "hidden_keys" not in node.info]:
+        notes.append(f"the load of clients on {', '.join(silent)} is unknown: no response, or an earlier release")
+    return {
+        "clients": _rows(nodes, "busy_client", ("name", "user", "host")),
+        "users": _rows(nodes, "busy_user", ("user",)),
+        "keys": [row | {"db": int(row["db"])} for row in _rows(nodes, "busy_key", ("db", "key"))],
+        "notes": notes,
+    }
+
+
+def _rows(nodes: Sequence[NodeStatus], prefix: str, names: Sequence[str]) -> list[dict[str, Any]]:
+    rows: dict[tuple[str, ...], dict[str, Any]] = {}
+    for node in nodes:
+        for field, text in node.info.items():
+            if field.startswith(prefix):
+                values = dict(part.split("=") for part in text.split(","))
+                row = rows.setdefault(
+                    tuple(values[name] for name in names),
+                    {name: printable(unquote_to_bytes(values[name])) for name in names} | {"nodes": []},
+                )
+                row["nodes"].append(node.node)
+                row |= {rate: round(row.get(rate, 0.0) + float(values[rate]), 1) for rate in _RATES}
+    ranked = sorted(rows.values(), key=lambda row: -row["commands_per_s"] * CHEAP_S - row["slow_ms_per_s"] / 1000)
+    return ranked[:ROWS_MAX]
