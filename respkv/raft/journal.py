@@ -380,6 +380,7 @@ class Journal:
         if self.is_full or self._failed:
             return False
         try:
+            self._files.delete_spare()
             if not self._files.compact(self.sequence + 1, *self._contents(), may_skip=True):
                 return False
         except OSError as error:

@@ -173,6 +173,12 @@ class SegmentFiles:
         self.commit_receipt()
         return True
 
+    def delete_spare(self) -> None:
+        """Deletes the spare segment, which still has the frames of its last use."""
+        if self.spare is not None:
+            spare, self.spare = self.spare, None
+            self.disk.unlink(spare)
+
     def close_superseded(self, synced: int) -> None:
         """Closes the segments that a compaction has deleted, once frame `synced` shows that no sync uses them."""
         while self._superseded and self._superseded[-1].asked <= synced:

@@ -239,6 +239,11 @@ class Indexer:
         return not is_idle and (has_keys or self.index.is_changing or self.index.has_upkeep)
 
     @property
+    def stale_keys(self) -> set[bytes]:
+        """The keys of which the index may still hold an earlier version, unless it is building."""
+        return {*self.pending, *self.deferred.keys, *(self._in_progress[:1] if self._in_progress else ())}
+
+    @property
     def is_busy(self) -> bool:
         """Whether the index may change without a write or a new query."""
         is_used = self.queries or self.pin is not None or self._in_progress is not None

@@ -34,6 +34,7 @@ from respkv.storage.cache import ReadCache, end_of_time
 from respkv.storage.errors import OnDamage
 from respkv.storage.fetching import Fetch, Fetcher, Pool
 from respkv.storage.record import Columns, LargeRecord, Record
+from respkv.storage.rewrite import Rewrite
 from respkv.tunables import Tunables
 
 BUSY_PASSES: Final = 240
@@ -615,8 +616,10 @@ class Maintenance(Statistics, Protocol):
         """
 
     def reclaim(self, *, wholly: bool = False) -> None:
-        """Asks `maintain` to compact data files even for a small gain: once or, with `wholly`, until nothing more can
-        be freed."""
+        """Asks `maintain` to compact even for a small gain: once or, with `wholly`, while there is such a gain."""
+
+    def rewrite(self) -> Rewrite:
+        """Asks `maintain` to remove every record that is dead now. Make no other request until this one has ended."""
 
     def verify(self) -> Iterator[Callable[[], None] | None]:
         """Verifies the checksums of all data, in slices like `maintain`. Raises `Damaged` if any of it is corrupt.

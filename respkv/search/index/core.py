@@ -238,6 +238,11 @@ class Index:
 
     # --- saving
 
+    def erase_removed(self) -> None:
+        """Keeps what has been removed so far out of later exports. Only vector graphs would include it."""
+        for vectors in self._vectors:
+            vectors.erase_removed()
+
     def export(self, check: Check) -> Iterator[bytes]:
         """Yields the index in parts. It may change meanwhile; a restored index is then wrong only for the keys that
         were put or removed."""

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 _POLL_S: Final = 1.0
+_CATCH_UP_POLL_S: Final = 0.1
 _UNSAVED_DIVISOR: Final = 16  # an index is saved when this fraction of it has changed
 _REST_FACTOR: Final = 10  # the pause after saving, as a multiple of the time that it took
 _FULL_DISK_REST_S: Final = 3600.0  # the free space may not reflect a quota, which each attempt would use up again
@@ -319,6 +320,31 @@ class IndexFiles:
 
     # -- deleting
 
+    async def erase(self) -> bool:
+        """Deletes all files, so that later ones hold nothing that was removed before. Returns whether it has."""
+        indexes = self._indexes
+        if indexes is None:
+            return False
+        for definition in list(indexes.indexers):
+            await self._erase_removed(indexes, definition)
+        while self._task is not None and not self._task.done():
+            await asyncio.wait([self._task])
+        if self._indexes is indexes:
+            self._task = asyncio.get_running_loop().create_task(self._delete_all(self._files))
+            await asyncio.wait([self._task])
+        return self._indexes is indexes and not index_files_in(self._store.path)
+
+    async def _erase_removed(self, indexes: Indexes, definition: Definition) -> None:
+        """Waits until the index has caught up with the writes so far."""
+        stale: set[bytes] | None = None
+        while self._indexes is indexes and (indexer := indexes.indexers.get(definition)) and not indexer.is_broken:
+            stale = indexer.stale_keys if stale is None else stale & indexer.stale_keys
+            if not (stale or indexer.is_loading or indexer.is_building):
+                indexes.indexer_of(definition).index.erase_removed()
+                indexes.on_work()
+                return
+            await asyncio.sleep(_CATCH_UP_POLL_S)
+
     async def _delete_unwanted(self, indexes: Indexes) -> None:
         """Deletes temporary files and those of dropped, failed or small indexes; or all, if disk space is short."""
         if not self._files:
@@ -326,7 +352,10 @@ class IndexFiles:
         if self._lacks_space():
             self._rest(_FULL_DISK_REST_S)
         wanted = (each for each, indexer in indexes.indexers.items() if indexer is None or self._deserves_file(indexer))
-        for path in sorted(self._files.difference(map(self._path, wanted) if self._has_space(0) else ())):
+        await self._delete_all(self._files.difference(map(self._path, wanted) if self._has_space(0) else ()))
+
+    async def _delete_all(self, paths: set[Path]) -> None:
+        for path in sorted(paths):
             with suppress(OSError):  # the next pass tries again
                 await self._run_job(partial(self._delete, path))
                 self._files.discard(path)

@@ -56,6 +56,7 @@ class ReplicaMaintenance:
     ) -> None:
         self.files = threading.Lock()
         self.verify_requested = False
+        self.unwanted_through = 0  # the entries up to this index are trimmed as soon as nobody needs them
         self.engine = engine
         self.group = group
         self.task: asyncio.Task[None] | None = None
@@ -142,6 +143,8 @@ class ReplicaMaintenance:
         if self.engine.synced >= self.engine.applied or not self.group.follower.may_apply:
             return False
         engine = self.engine
+        if engine.synced < self.unwanted_through:
+            return True
         due = self._exceeds_sync_bytes or self._now() - self._synced_at >= self._tunables.data_sync_every_s
         if engine.has_keys_in_memory:  # Bitcask's syncs are cheap
             fills_log = self.group.log.memory_bytes > self._keep_bytes // 2
@@ -218,6 +221,8 @@ class ReplicaMaintenance:
         index = max(self._tail(unneeded, 1), self._tail(synced, ARCHIVE_TIMES_MAX))
         if self._journal.is_idle and self.group.shard in self._journal.pinned():
             index = max(index, min(self._stored_by_all, unneeded))
+        stored = self._stored_by_all if self.group.nodes else synced
+        index = max(index, min(self.unwanted_through, stored, unneeded))
         self._retention.trim(index, self._stored_by_all)
 
     def trim_unneeded(self) -> None:

@@ -21,7 +21,7 @@ load is not heavy. A burst of writes postpones it, so a load that is heavy on av
 
 To *reclaim* space on a nearly full disk, even a small gain justifies a merge, and the active file is rotated early if
 much of it is dead. Merges and hints leave a configured amount of disk space free (`Bitcask.reserve_bytes`); those that
-do not fit are not chosen.
+do not fit are not chosen. A rewrite (`respkv.storage.rewrite`) seals the active file, and merges every file.
 
 A merge or hint that runs out of space is undone and retried many passes later. A file that is found to be corrupt gets
 no hint, and is merged only to repair it (see the module `repair`).
@@ -50,6 +50,7 @@ from respkv.storage.bitcask.slices import FileScan, Steps, Task
 from respkv.storage.columns import SIZE_MASK
 from respkv.storage.engine import BUSY_PASSES
 from respkv.storage.errors import Damaged
+from respkv.storage.rewrite import CORRUPT, NO_SPACE, Rewrite
 
 log = structlog.get_logger(__name__)
 
@@ -89,6 +90,8 @@ class BitcaskMaintenance:
         self._repairs: dict[DataFile, FileRepair | None] = {}  # None if the file cannot be repaired
         self.reclaiming = False
         self.is_full_reclaim = False
+        self.rewrite: Rewrite | None = None
+        self._unrewritten: list[DataFile] | None = None  # the files that `rewrite` must replace, once it has begun
 
     def run(self) -> Iterator[Task | None]:
         """Runs the work that is due. Yields None after each slice, or a blocking task to run before resuming."""
@@ -149,6 +152,8 @@ class BitcaskMaintenance:
             elif self.reclaiming:
                 has_merged = yield from self._reclaim()
                 self.reclaiming = self.is_full_reclaim = self.is_full_reclaim and has_merged
+            elif self.rewrite is not None and self._unrewritten is None and not cask.is_appending:
+                yield from self._begin_rewrite(self.rewrite)
             elif self._tally_is_due():
                 yield from self._tally()
             elif self._choice_due:
@@ -156,6 +161,8 @@ class BitcaskMaintenance:
                 self._choice_due = False  # if the merge fails, other work continues and the next tally retries
                 if file_range:
                     yield from self._merge(file_range)
+            elif self.rewrite is not None and self._unrewritten is not None:
+                yield from self._continue_rewrite(self.rewrite, self._unrewritten)
             elif self._sweep_is_due():
                 yield from self._sweep()
             elif unhinted := self._unhinted():
@@ -193,6 +200,31 @@ class BitcaskMaintenance:
                 yield from self._merge(file_range)
                 return True
         return False
+
+    def _begin_rewrite(self, request: Rewrite) -> Steps:
+        files = self._cask.files.copy()
+        if (yield from self._seal_through(files[-1])):
+            yield from self._tally(files)
+            self._unrewritten = files
+        else:
+            self._end_rewrite(request, NO_SPACE)
+
+    def _continue_rewrite(self, request: Rewrite, files: list[DataFile]) -> Steps:
+        """Merges the oldest of `files` that fits, so that no tombstone is needed. Any other merge counts too."""
+        left = [file for file in files if not file.retired]
+        if file := next((each for each in left if self._can_merge(each, each.live_bytes)), None):
+            yield from self._merge([file])
+            if not file.retired:
+                self._end_rewrite(request, NO_SPACE)
+        elif left:
+            self._end_rewrite(request, CORRUPT if any(each.corrupt for each in left) else NO_SPACE)
+        else:
+            kept = next((each.path for each in files if each.path.exists()), None)
+            self._end_rewrite(request, f"{kept} could not be removed; restart the node" if kept else "")
+
+    def _end_rewrite(self, request: Rewrite, problem: str) -> None:
+        request.end(problem)
+        self.rewrite = self._unrewritten = None
 
     def _postpone_sweep(self) -> None:
         """Postpones sweeps until the recent writes average out to a light load, but by `SWEEP_PASSES` at most."""
@@ -361,9 +393,9 @@ class BitcaskMaintenance:
         every_bytes = cask.segment_bytes if all(file.tallied for file in sealed) else cask.segment_bytes // 2
         return cask.written_bytes - self._tallied_at >= max(every_bytes, cask.file_bytes // 8)
 
-    def _tally(self) -> Steps:
+    def _tally(self, counted: list[DataFile] | None = None) -> Steps:
         cask = self._cask
-        counted = self._sealed_files()
+        counted = counted or self._sealed_files()
         self._tallied_at = cask.written_bytes
         live: Counter[int] = Counter()
         for part in locations(cask.buckets):

@@ -364,6 +364,11 @@ class Database:
         """The integer property `rocksdb.<name>`; 0 once the database is closed."""
         return 0 if self.closed else self._db.property_int_value(f"rocksdb.{name}") or 0
 
+    @property
+    def sequence(self) -> int:
+        """RocksDB's sequence number of the last write."""
+        return int(self._db.latest_sequence_number())
+
     def table_files(self) -> list[TableFile]:
         return [
             TableFile(file["name"].lstrip("/"), file["size"], file["level"], file["start_key"], file["end_key"])

@@ -26,10 +26,12 @@ from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed, Locked, OnDamage, ignore_damage
 from respkv.storage.fetching import Pool
 from respkv.storage.record import CLEAR_FIELD, Columns, LargeRecord, pieces_of
+from respkv.storage.rewrite import Rewrite
 from respkv.storage.rocksdb import files, maintenance, restoring, rows, snapshot
 from respkv.storage.rocksdb.database import Database, new_batch
 from respkv.storage.rocksdb.maintenance import Compaction
 from respkv.storage.rocksdb.reading import RocksDBReader
+from respkv.storage.rocksdb.rewrite import PendingRewrite
 from respkv.storage.rocksdb.rows import Layout
 from respkv.storage.rocksdb.throttle import Throttle
 from respkv.storage.rocksdb.update import Update
@@ -95,6 +97,7 @@ class RocksDB(RocksDBReader):
         self._sync_lock = threading.Lock()
         self._unsynced = snapshot.UnsyncedEntries()
         self._compaction: Compaction | None = None
+        self._rewrite: PendingRewrite | None = None
         self._reclaim_requested = self._reclaim_wholly = self._is_reclaiming = False
         self._idle_calls = self._clears = 0
         with ExitStack() as on_error:
@@ -392,20 +395,26 @@ class RocksDB(RocksDBReader):
     # --- maintenance
 
     def maintain(self) -> Iterator[Callable[[], None] | None]:
-        """Compacts the database if `reclaim` asked for it, or if it is idle and mostly dead. RocksDB itself compacts
-        only in response to writes."""
+        """Compacts the database on request, or if it is idle and mostly dead. RocksDB itself compacts only in response
+        to writes."""
         self._idle_calls += 1
         self.deadlines.raise_floors(self.clock_ms)
         while self._compaction is not None or self._should_compact():
             if self._compaction is None:
-                point = self.sync_point()
+                point, rewrite = self.sync_point(), self._rewrite
                 yield point.run
                 self.synced_to(point)
+                if rewrite is not None:
+                    rewrite.on_compaction()
                 self._compaction, self._is_reclaiming = Compaction(self._database), self._reclaim_requested
                 self._freed_bytes, self._reclaim_requested, self._reclaim_wholly = 0, False, False
             yield from self._compaction.run(self._has_room)
             self._compaction, self._is_reclaiming = None, False
         self._reclaim_requested = False
+        if self._rewrite is not None:
+            self._rewrite.poll()
+            if self._rewrite.request.is_done:
+                self._rewrite = None
         if not self._failed and self._manifest_copy.is_outdated:
             yield self._copy_manifest
 
@@ -414,6 +423,8 @@ class RocksDB(RocksDBReader):
             self._manifest_copy.update()
 
     def _should_compact(self) -> bool:
+        if self._rewrite is not None and self._rewrite.is_due:
+            return True
         if self._reclaim_requested:  # a full disk repeats the request, so skip it unless data was freed
             return self._reclaim_wholly or self._freed_bytes > self.file_bytes // 100
         if self._idle_calls < _IDLE_CALLS or self._freed_bytes < self.segment_bytes // 16:
@@ -431,6 +442,10 @@ class RocksDB(RocksDBReader):
     def reclaim(self, *, wholly: bool = False) -> None:
         self._reclaim_requested = True
         self._reclaim_wholly = wholly or self._reclaim_wholly
+
+    def rewrite(self) -> Rewrite:
+        self._rewrite = PendingRewrite(self._database)
+        return self._rewrite.request
 
     @property
     def reclaiming(self) -> bool:

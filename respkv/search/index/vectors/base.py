@@ -130,6 +130,9 @@ class Vectors:
         """The number of documents that queries scan until `keep_up` has added them to a graph."""
         return 0
 
+    def erase_removed(self) -> None:
+        """Keeps the vectors that have been removed so far out of later exports."""
+
     def keep_up(self) -> int:
         """Does a short step of the work that makes queries faster. Returns how many documents it has completed."""
         return 0

@@ -59,12 +59,14 @@ class Graph:
         rows: the rows that were passed to `add`, including those that no longer belong to a document.
         numbers: the documents all of whose rows are in the graph. The caller maintains it, like `dead`.
         dead: how many of the rows no longer belong to a document.
+        is_erased: its dead rows must not be saved, so neither is the graph.
     """
 
     def __init__(self, field: VectorField, table: Rows, compute: Compute) -> None:
         self.rows = BitMap()
         self.numbers = BitMap()
         self.dead = 0
+        self.is_erased = False
         self._field = field
         self._table = table
         self._compute = compute

@@ -133,6 +133,13 @@ class HnswVectors(FlatVectors):
         self._graphs.remove(graph)
         self._retired.append(graph)
 
+    def erase_removed(self) -> None:
+        for graph in self._all_graphs():
+            if graph.dead:
+                graph.is_erased = True
+                if graph in self._graphs:
+                    self._retire(graph)
+
     # --- upkeep
 
     @property
@@ -215,7 +222,7 @@ class HnswVectors(FlatVectors):
         while graphs:
             graph = graphs.pop(0)
             numbers, count = remaining & graph.numbers, graph.node_count
-            if not numbers:
+            if not numbers or graph.is_erased:
                 continue
             yield from graph.export(check)
             if graph not in self._all_graphs():  # its dead rows may have been reused while the image was written
