@@ -4,6 +4,9 @@ Every event goes through the standard library's root logger, so that library log
 can change the level at run time. Colors are used only on a terminal. The hot path does not log.
 
 `RateLimiter` limits every event, so code that logs what a client has caused needs no limit of its own.
+
+The events of `audit_log` record changes of users, options, functions and members. No log level hides them, and the rate
+limit applies only to those with an `error`.
 """
 
 from __future__ import annotations
@@ -36,6 +39,9 @@ _BURSTS: Final = {
 }
 _KIND_FIELDS: Final = ("shard", "user", "database")  # so that one user's flushes do not hide another's
 _ADVICE_FIELDS: Final = frozenset(("error", "problem", "reason", "remedy", "warning"))  # only these have suggestions
+_AUDIT: Final = "respkv.audit"
+
+audit_log: Final = structlog.get_logger(_AUDIT)
 
 
 @dataclass(slots=True)
@@ -59,6 +65,8 @@ class RateLimiter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         event: dict[str, Any] = record.msg if isinstance(record.msg, dict) else {}
+        if record.name == _AUDIT and "error" not in event:
+            return True
         name, now = event.get("event", record.name), self._now()
         kind = (name, record.levelno, *(str(event.get(field)) for field in _KIND_FIELDS))
         if kind not in self._buckets and len(self._buckets) >= KINDS_MAX:  # clients can create users
@@ -134,6 +142,7 @@ def setup(level: str = "info", format: str = "console", file: Path | None = None
         fatal.setFormatter(handler.formatter)
         root.addHandler(fatal)
     set_level(level)
+    logging.getLogger(_AUDIT).setLevel(logging.INFO)
     structlog.configure(
         processors=[structlog.stdlib.filter_by_level, *shared, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
         logger_factory=structlog.stdlib.LoggerFactory(),
@@ -167,7 +176,7 @@ def _escape_controls(_logger: object, _level: str, event: structlog.typing.Event
 
 
 def set_level(level: str) -> None:
-    """Changes the minimum level of every logger, with immediate effect."""
+    """Changes the minimum level of every logger but `audit_log`, with immediate effect."""
     logging.getLogger().setLevel(level.upper())
 
 

@@ -80,7 +80,7 @@ command(
 @_function_write(
     "FUNCTION|LOAD",
     arity=-3,
-    routing="is_once_per_shard may_replace",
+    routing="changes_functions is_once_per_shard may_replace",
     summary="Load a function library",
     syntax="[REPLACE] function-code",
 )
@@ -96,7 +96,7 @@ def function_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "FUNCTION|DELETE",
     arity=3,
     flags="write noscript",
-    routing="is_once_per_shard",
+    routing="changes_functions is_once_per_shard",
     summary="Delete a library",
     syntax="library-name",
 )
@@ -109,7 +109,7 @@ def function_delete(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "FUNCTION|FLUSH",
     arity=-2,
     flags="write noscript",
-    routing="is_repeatable",
+    routing="changes_functions is_repeatable",
     summary="Delete all libraries",
     complexity="O(N) for N functions",
     syntax="[async: ASYNC | SYNC]",
@@ -133,7 +133,7 @@ def function_dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_function_write(
     "FUNCTION|RESTORE",
     arity=-3,
-    routing="is_once_per_shard may_replace",
+    routing="changes_functions is_once_per_shard may_replace",
     summary="Load the libraries from a FUNCTION DUMP payload",
     complexity="O(N) for N functions",
     syntax="serialized-value [policy: FLUSH | APPEND | REPLACE]",

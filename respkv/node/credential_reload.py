@@ -21,6 +21,7 @@ from respkv.config import Config, ConfigError
 from respkv.config.advice import secret_warnings
 from respkv.config.live import Live
 from respkv.config.secret_file import OPTION, read_secrets
+from respkv.log import audit_log
 from respkv.net import tls
 from respkv.system.thread_call import ThreadCall
 from respkv.system.threads import Worker
@@ -107,7 +108,7 @@ class SecretReloader(Reloader):
         cluster = dataclasses.replace(config.cluster, secret=secret, alternate_secret=alternate)
         if cluster != config.cluster:
             self._live.adapt(dataclasses.replace(config, cluster=cluster))
-            log.info("cluster_secret_reloaded", has_alternate=bool(alternate))
+            audit_log.info("cluster_secret_reloaded", has_alternate=bool(alternate))
             for option, reason in secret_warnings(self._live.config).items():
                 log.warning("unsafe_configuration", option=option, reason=reason)
 
@@ -184,7 +185,7 @@ class CertificateReloader(Reloader):
         self.contexts, self._problem = contexts, ""
         self._use(contexts)
         if tls.is_used(self._live.config):
-            log.info("certificates_renewed")
+            audit_log.info("certificates_renewed")
             self._warn_if_invalid()
 
     def _warn_if_invalid(self) -> None:

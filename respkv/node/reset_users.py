@@ -19,6 +19,7 @@ import structlog
 from respkv.acl.user import User
 from respkv.acl.users import Users, UsersError
 from respkv.fileio.disk import replace_file
+from respkv.log import audit_log
 from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import SharedUsers
@@ -95,7 +96,7 @@ class ResetRequests:
         if result.error:
             log.error("users_not_reset", reason=result.error)
         else:
-            log.warning("users_reset", users=",".join(result.reset))
+            audit_log.warning("users_reset", users=",".join(result.reset))
         try:
             replace_file(self._file, msgspec.json.encode(result))
         except OSError:

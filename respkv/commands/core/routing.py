@@ -26,6 +26,7 @@ class Routing:
     uses_scripts: bool = False  # it runs or manages scripts or functions
     uses_indexes: bool = False  # only its shard knows which keys it accesses
     flushes: bool = False  # it deletes all keys of a database, and is logged
+    changes_functions: bool = False  # it is logged too
     changes_nothing: bool = False  # it goes through the log like a write, but only reads
     advances_cursor: bool = False  # it only reads, but cannot be repeated, so its reply is never refused
 

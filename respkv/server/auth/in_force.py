@@ -24,6 +24,7 @@ from respkv.config import Config
 from respkv.config.advice import overridden_warning
 from respkv.config.live import Live
 from respkv.keyspace.system import NONE, SystemRecord
+from respkv.log import audit_log
 from respkv.server.auth.configured import REQUIREPASS, ConfiguredUsers
 from respkv.server.auth.digest_file import State, differing
 from respkv.server.auth.edits import Edits
@@ -176,7 +177,7 @@ class UsersInForce:
         if self._edits.pending is not committed:  # the ACL file was read again meanwhile
             return
         if committed:
-            log.info("configured_users_applied", parts=_joined(sorted(committed)))
+            audit_log.info("configured_users_applied", parts=_joined(sorted(committed)))
         if self._edits.since is None:  # nothing tells whether the configuration or the record is the newer one
             self._overridden = self.configured.overridden(self.users)
             for option, names in self._overridden.items():

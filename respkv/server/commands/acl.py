@@ -28,6 +28,7 @@ from respkv.server.auth.renaming import RenamedCommands, original
 from respkv.server.auth.users import SharedUsers
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.events.audit import audited
 from respkv.system.clock import Clock
 
 log = structlog.get_logger()
@@ -166,7 +167,7 @@ def acl_setuser(call: Call, access: Access, shared_users: SharedUsers) -> Later:
     def transform(users: Users) -> tuple[Users, Reply]:
         return users.with_rules(name, rules, every_channel), OK
 
-    shared_users.change(transform, call.later_exclusive())
+    shared_users.change(transform, audited(call.session, call.spec.name, [name], call.later_exclusive(), rules=rules))
     return LATER
 
 
@@ -184,7 +185,7 @@ def acl_deluser(call: Call, shared_users: SharedUsers) -> Later:
         remaining = users.without(names)
         return (remaining, len(users) - len(remaining)) if len(remaining) < len(users) else (users, 0)
 
-    shared_users.change(transform, call.later_exclusive())
+    shared_users.change(transform, audited(call.session, call.spec.name, names, call.later_exclusive()))
     return LATER
 
 
@@ -206,7 +207,7 @@ def acl_load(call: Call, live: Live, access: Access, shared_users: SharedUsers) 
         loaded = access.read_file(_file(live))
     except UsersError as error:
         raise errors.generic(str(error)) from None
-    answer, before = call.later_exclusive(), access.users
+    answer, before = audited(call.session, call.spec.name, loaded, call.later_exclusive()), access.users
 
     def loaded_everywhere(reply: Reply) -> None:
         if reply is OK:
@@ -233,7 +234,8 @@ def acl_save(call: Call, live: Live, access: Access, shared_users: SharedUsers) 
         raise errors.generic(
             "There was an error trying to save the ACLs. Please check the server logs for more information"
         ) from None
-    shared_users.change(lambda users: (users, OK), call.later_exclusive(), saved=access.note_saved(text))
+    answer = audited(call.session, call.spec.name, (), call.later_exclusive())
+    shared_users.change(lambda users: (users, OK), answer, saved=access.note_saved(text))
     return LATER
 
 

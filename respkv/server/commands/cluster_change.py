@@ -12,7 +12,6 @@ from __future__ import annotations
 from functools import partial
 
 import msgspec
-import structlog
 
 from respkv import errors
 from respkv.cluster.topology import Node
@@ -22,11 +21,10 @@ from respkv.config.values import HOST, NODE_ID, Parser
 from respkv.control.membership.changes import MembershipChanges
 from respkv.control.planning import planner, shard_planner
 from respkv.control.planning.planner import Decision, Request
+from respkv.log import audit_log
 from respkv.reply import Reply, RespError
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.tunables import Tunables
-
-log = structlog.get_logger()
 
 _WORDS_MAX = 128
 _WORD_BYTES_MAX = 255
@@ -60,7 +58,7 @@ def cluster_change(call: Call, changes: MembershipChanges, tunables: Tunables) -
     words = args[2:] if mode == b"CONFIRM" else args
     request = _request(call, words, tunables.migration_slots_max)
     token = args[1].decode(errors="replace") if mode == b"CONFIRM" else None
-    event = log.bind(
+    event = audit_log.bind(
         request=b" ".join(words).decode(errors="backslashreplace"),
         user=call.session.user.name.decode(errors="backslashreplace"),
         address=call.session.address,

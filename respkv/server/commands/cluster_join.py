@@ -8,7 +8,6 @@ from __future__ import annotations
 import hmac
 
 import msgspec
-import structlog
 
 from respkv import errors
 from respkv.address import is_loopback
@@ -20,14 +19,13 @@ from respkv.config import Config, ConfigError
 from respkv.config.guessable import GUESSABLE, is_example_secret, weakness
 from respkv.config.live import Live
 from respkv.control.membership.changes import MembershipChanges
+from respkv.log import audit_log
 from respkv.net.schema import OLDEST_PROTOCOL
 from respkv.peers.admission import outdated_reason
 from respkv.peers.peers import Peers
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.dispatch.call import LATER, Call, Later
-
-log = structlog.get_logger()
 
 
 @command(
@@ -67,7 +65,7 @@ def cluster_join(
             encoded = result.to_bytes()
             answer([encoded, sign_response(secret, data, encoded)])
 
-    log.info("join_requested", node=request.node.id, address=call.session.address)
+    audit_log.info("join_requested", node=request.node.id, address=call.session.address)
     has_seen_host = config.has_no_host and not call.session.is_unix
     changes.join(request.node, request.zone, done, call.session.local_ip if has_seen_host else "")
     return LATER

@@ -8,6 +8,7 @@ shown by CONFIG GET, and accepted by CONFIG SET unless the value promises behavi
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 from functools import partial
 
 import structlog
@@ -27,6 +28,8 @@ from respkv.server.auth.users import SharedUsers
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.events.audit import audited
+from respkv.server.events.monitor import redacted
 from respkv.server.metrics.sources import MetricSources
 
 log = structlog.get_logger()
@@ -94,6 +97,7 @@ def config_set(call: Call, live: Live, access: Access, shared_users: SharedUsers
         live.set(pairs)
     except ConfigError as error:
         raise _failed(error.option.encode(), error.reason) from None
+    _audit(call, redacted([b"config", *args[1:]])[2:])
     password = pairs.get("requirepass")
     # Setting the empty value that CONFIG GET shows must not remove a password that was set with ACL.
     if password is None or not (password or password_before):
@@ -112,6 +116,10 @@ def _set_default_password(call: Call, access: Access, shared_users: SharedUsers,
 
     shared_users.change(transform, call.later_exclusive())
     return LATER
+
+
+def _audit(call: Call, arguments: Sequence[bytes]) -> None:
+    audited(call.session, call.spec.name, arguments, lambda _reply: None)(OK)
 
 
 def _failed(option: bytes, reason: str) -> RespError:
@@ -157,6 +165,7 @@ def config_rewrite(call: Call, live: Live, access: Access, shared_users: SharedU
         log.warning("config_not_rewritten", file=str(live.config.file), error=str(error))
         raise errors.generic(f"Rewriting config file: {error.strerror or error}") from None
     log.info("config_rewritten", file=str(live.config.file))
+    _audit(call, ())
     if "requirepass" not in live.changed:
         return OK
     access.note_rewritten()

@@ -26,7 +26,7 @@ from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
 from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.shards import entrance
-from respkv.server.events.flushes import flush_logger
+from respkv.server.events.audit import data_command_logger
 from respkv.server.routing import SlotRouter
 from respkv.shard.pipeline.callers import Entrance, Keep, gather
 
@@ -65,14 +65,15 @@ class MultiStepCall(Call, kw_only=True):
 
     def start(self, steps: Steps[Reply]) -> Later:
         """Runs `steps`, and sends their result to the client."""
-        answer, flow, spec = self.later(), self.connection.flow, self.spec
-        log_flush = flush_logger(self.session, spec.name, self.session.database) if spec.routing.flushes else None
+        answer, flow, routing = self.later(), self.connection.flow, self.spec.routing
+        is_logged = routing.flushes or routing.changes_functions
+        log_reply = data_command_logger(self.session, self, self.session.database) if is_logged else None
 
         def done(reply: Reply) -> None:
             if self.is_holding:
                 flow.clear(HELD)
-            if log_flush is not None:
-                log_flush(reply)
+            if log_reply is not None:
+                log_reply(reply)
             answer(reply)
 
         self.run(self._encoding(steps), done)

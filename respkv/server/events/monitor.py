@@ -69,7 +69,7 @@ def monitor_line(unix_us: int, database: int, address: str, args: Sequence[bytes
 
 
 # Also matches misspelled names, and those that CONFIG SET rejects.
-_SECRET_OPTION: Final = re.compile(rb"pass|secret|auth$|user$|rename-command", re.IGNORECASE)
+_SECRET_OPTION: Final = re.compile(rb"pass|secret|auth$|(?<!clients-)user$|rename-command", re.IGNORECASE)
 _COMMAND_AT: Final = {
     (b"acl", b"dryrun"): 3, (b"cluster", b"relay"): 3, (b"command", b"getkeys"): 2, (b"command", b"getkeysandflags"): 2,
 }  # fmt: skip
