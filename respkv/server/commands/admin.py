@@ -1,8 +1,8 @@
 """TIME, FAILOVER and SHUTDOWN; SAVE, BGSAVE, BGREWRITEAOF and LASTSAVE.
 
 With `appendfsync always` there is nothing to save: every acknowledged write is on disk on a majority of replicas.
-Otherwise SAVE syncs this node's journal before it replies, and BGSAVE starts a sync. BGREWRITEAOF merges the Bitcask
-data files, including those with too little garbage for an automatic merge.
+Otherwise SAVE syncs this node's journal before it replies, and BGSAVE starts a sync. BGREWRITEAOF removes deleted data
+from this node's files (`respkv.server.erasure`).
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from respkv.raft.journal import Journal
 from respkv.reply import OK, Reply, Simple
 from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.erasure.erasures import Erasures
 from respkv.server.host.process import NodeControl
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.routing import SlotRouter
@@ -184,12 +185,10 @@ def bgsave(call: Call, control: NodeControl) -> Reply:
     "BGREWRITEAOF",
     arity=1,
     flags="admin noscript no_async_loading",
-    summary="Start merging this node's data files to reclaim disk space",
+    summary="Start rewriting this node's files without deleted data",
 )
-def bgrewriteaof(call: Call, replicas: LocalReplicas) -> Reply:
-    for replica in replicas:
-        replica.machine.engine.reclaim(wholly=True)
-    return Simple(b"Background append only file rewriting started")
+def bgrewriteaof(call: Call, erasures: Erasures) -> Reply:
+    return Simple(b"Background append only file rewriting " + (b"started" if erasures.request() else b"scheduled"))
 
 
 @_persistence(

@@ -182,9 +182,9 @@ def human(count: int) -> str:
 def persistence(sources: MetricSources) -> Fields:
     """Returns the persistence section.
 
-    The AOF fields describe the journal. The RDB fields report no unsaved changes.
+    The AOF fields describe the journal and erasures. The RDB fields report no unsaved changes.
     """
-    journal, backup = sources.journal, sources.archivers.status()
+    journal, backup, erasures = sources.journal, sources.archivers.status(), sources.erasures
     return {
         "loading": 0,
         "async_loading": 0,
@@ -205,13 +205,13 @@ def persistence(sources: MetricSources) -> Fields:
         "rdb_last_load_keys_expired": 0,
         "rdb_last_load_keys_loaded": 0,
         "aof_enabled": 1,
-        "aof_rewrite_in_progress": int(any(replica.machine.engine.reclaiming for replica in sources.replicas)),
-        "aof_rewrite_scheduled": 0,
-        "aof_last_rewrite_time_sec": -1,
-        "aof_current_rewrite_time_sec": -1,
-        "aof_last_bgrewrite_status": "ok",
-        "aof_rewrites": 0,
-        "aof_rewrites_consecutive_failures": 0,
+        "aof_rewrite_in_progress": int(erasures.is_running),
+        "aof_rewrite_scheduled": int(erasures.is_scheduled),
+        "aof_last_rewrite_time_sec": int(erasures.last_s),
+        "aof_current_rewrite_time_sec": int(erasures.current_s),
+        "aof_last_bgrewrite_status": "err" if erasures.failures else "ok",
+        "aof_rewrites": erasures.count,
+        "aof_rewrites_consecutive_failures": erasures.failures,
         "aof_last_write_status": "ok",
         "aof_last_cow_size": 0,
         "module_fork_in_progress": 0,

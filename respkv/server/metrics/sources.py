@@ -16,6 +16,7 @@ from respkv.server.auth.access import Access
 from respkv.server.backup.archivers import Archivers
 from respkv.server.clients.cursors import Cursors
 from respkv.server.clients.registry import ClientRegistry
+from respkv.server.erasure.erasures import Erasures
 from respkv.server.events.channels import Channels
 from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
@@ -53,6 +54,7 @@ class MetricSources:
     cross_shard: CrossShardStats
     cursors: Cursors
     disk: Disk
+    erasures: Erasures
     evictor: Evictor
     fetch_pool: FetchPool
     journal: Journal

@@ -28,6 +28,9 @@ from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, transaction_of
 EXPIRE_OP: Final = b"\0expire"
 EVICT_OP: Final = b"\0evict"
 SWEEP_OP: Final = b"\0sweep"
+FOLD_OP: Final = b"\0fold"
+FOLD_TREE_OP: Final = b"\0foldtree"
+FOLD_SINCE_PROTOCOL: Final = 5
 SYSTEM_OP: Final = b"\0system"
 REFUSED_OP: Final = b"\0refused"
 TRANSACTIONS: Final = (EXEC_OP, CROSS_OP, STAMPED_OP)
@@ -144,6 +147,8 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
     EXPIRE_OP: Operation(),  # `key...`: removes those that have expired
     EVICT_OP: Operation(),  # `key...`: evicts them for `maxmemory`
     SWEEP_OP: Operation(),  # `key...`: removes orphaned records of large collections
+    FOLD_OP: Operation(),  # `key...`: see `respkv.keyspace.folding`
+    FOLD_TREE_OP: Operation(is_valid=lambda args: len(args) == 3 and _are_numbers(args[2:])),  # `id, page number`
     STAGE_OP: Operation(is_valid=lambda args: len(args) == 2, growth=lambda _args: Growth.ADDS),
     SLOTS_OP: Operation(is_valid=lambda args: len(args) == 2),
 }
