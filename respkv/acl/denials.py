@@ -17,7 +17,15 @@ from respkv.reply import Reply
 GROUPING_WINDOW_S: Final = 60.0
 _ENTRIES_SEARCHED: Final = 10
 AUTH: Final = 3
-REASONS: Final = {COMMAND: b"command", KEY: b"key", AUTH: b"auth", CHANNEL: b"channel", DATABASE: b"database"}
+CERTIFICATE: Final = 6
+REASONS: Final = {
+    COMMAND: b"command",
+    KEY: b"key",
+    AUTH: b"auth",
+    CHANNEL: b"channel",
+    DATABASE: b"database",
+    CERTIFICATE: b"tls-cert",
+}
 
 
 @dataclass(slots=True, eq=False)

@@ -179,6 +179,7 @@ class Address:
                     context.load_verify_locations(capath=config.tls_ca_cert_dir)
 
         tls.adjust(use_node_settings)
+        tls.is_of_node = True
         return replace(self, tls=tls, tls_options=options)
 
     def of_node(self, config: Config) -> Address:
@@ -230,6 +231,8 @@ class Client:
         try:
             if address.password:
                 self._call_server("AUTH", *filter(None, (address.user, address.password)))
+            elif address.tls is not None and address.tls.is_of_node:
+                self._call_server("RESET")
         except ClientError:
             self.close()
             raise

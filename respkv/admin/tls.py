@@ -140,9 +140,13 @@ class ClientTls:
     """A thread-safe source of the context for `options`, which it rebuilds when their files have changed.
 
     The constructor raises TlsOptionError.
+
+    Attributes:
+        is_of_node: a node uses it on behalf of others, who must not get the user that its certificate may name.
     """
 
     def __init__(self, options: TlsOptions) -> None:
+        self.is_of_node = False
         self._options = options
         self._paths = [Path(name) for name in (options.cert, options.key, options.cacert) if name]
         self._adjustments: list[Callable[[ssl.SSLContext], None]] = []

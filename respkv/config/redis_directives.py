@@ -50,7 +50,6 @@ _UNSUPPORTED: Final[dict[str, tuple[str | None, str]]] = {  # the only accepted 
     "replicaof": ("no one", "respkv cannot be a replica of Redis; remove this setting and use respkv import"),
     "sentinel": (None, "respkv does not monitor Redis servers; for Sentinel clients, set sentinel-port"),
     "socket-mark-id": ("0", "respkv cannot mark its sockets; remove this setting"),
-    "tls-auth-clients-user": ("off", "respkv does not map certificates to users; remove this setting and use AUTH"),
     "tls-ciphersuites": ("", "respkv cannot restrict the cipher suites of TLS 1.3; remove this setting"),
     "tls-client-cert-file": ("", _ONE_CERTIFICATE),
     "tls-client-key-file": ("", _ONE_CERTIFICATE),

@@ -99,10 +99,10 @@ class Choice:
     words: tuple[str, ...]
 
     def __call__(self, value: object) -> str:
-        word = value.lower() if isinstance(value, str) else value
-        if word not in self.words:
-            raise ValueError(f"argument(s) must be one of the following: {', '.join(self.words)}")
-        return str(word)
+        for word in self.words:
+            if isinstance(value, str) and value.lower() == word.lower():
+                return word
+        raise ValueError(f"argument(s) must be one of the following: {', '.join(self.words)}")
 
 
 def choice(*words: str) -> Choice:

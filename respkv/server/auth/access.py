@@ -6,13 +6,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from respkv import errors
-from respkv.acl.denials import AUTH, Denials, Entry
+from respkv.acl.denials import AUTH, CERTIFICATE, Denials, Entry
 from respkv.acl.selector import CHANNEL, COMMAND, DATABASE, KEY, Denial
 from respkv.acl.user import DEFAULT, User
 from respkv.commands.core.table import Spec
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.reply import RespError
+from respkv.server.auth.certificates import names_in_certificate
 from respkv.server.auth.in_force import UsersInForce, is_local
 from respkv.server.auth.passwords import RecentPasswords
 from respkv.server.clients.connection import Connection
@@ -54,6 +55,7 @@ class Access(UsersInForce):
         self._line_of = line_of
         self._clients = clients
         self._clock = clock
+        self._early: set[int] = set()  # the TLS clients that have connected before the users were known
 
     @classmethod
     def without_clients(cls, config: Config, clock: Clock) -> Access:
@@ -76,6 +78,9 @@ class Access(UsersInForce):
                 elif connection.blocked is not None:
                     connection.blocked.check_permissions()
             connection.permissions_changed()
+        early, self._early = self._early, set()
+        for client in sorted(early & self._clients.keys()):
+            self.log_in_by_certificate(self._clients[client])
 
     def _has_denied_subscription(self, connection: Connection, old: User, new: User) -> bool:
         """Returns whether the connection has a subscription that its user is now denied.
@@ -149,6 +154,29 @@ class Access(UsersInForce):
             raise errors.wrong_pass()
         connection.authenticated(user)
         self.passwords.keep(connection.session, password)
+
+    def log_in_by_certificate(self, connection: Connection) -> None:
+        """Authenticates a new TLS connection as the first enabled user that its certificate names.
+
+        As in Redis, it otherwise stays `default`, and the failure appears only in the ACL log.
+        """
+        field, transport = self._live.config.tls_auth_clients_user, connection.transport
+        if field == "off" or transport is None or connection.session.id not in self._clients:
+            return
+        if not self.known:
+            self._early.add(connection.session.id)
+            return
+        names = names_in_certificate(transport, field)
+        for user in map(self.users.get, names):
+            if user is not None and user.enabled:
+                connection.authenticated(user)
+                return
+        if names:
+            self._log_denial(connection, Denial(CERTIFICATE, 0), TOPLEVEL, "NULL", b"", names[-1])
+
+    def forget_certificate(self, connection: Connection) -> None:
+        """Cancels a login by certificate that waits for the users, after RESET."""
+        self._early.discard(connection.session.id)
 
     def check(self, connection: Connection, spec: Spec, args: Sequence[bytes], context: bytes = TOPLEVEL) -> None:
         """Logs a denial and raises RespError (NOPERM) unless the connection's user may run this command.

@@ -75,7 +75,7 @@ def test_settings_without_effect_and_overridden_settings_are_listed() -> None:
     "line",
     [
         "replicaof localhost 1", "slaveof localhost 1", "cluster-enabled yes", "cluster-port 16379", "port 0",
-        "min-slaves-to-write 1", "loadmodule x.so", "tls-ciphersuites x", "tls-auth-clients-user CN",
+        "min-slaves-to-write 1", "loadmodule x.so", "tls-ciphersuites x",
         "unixsocketgroup g", "requirepas hunter2", "requirepass hunter2 x", "requirepass", "databases 17",
         "appendonly maybe", "include missing.conf", "include redis.conf", "user u '~hunter2 +@all'",
     ],
