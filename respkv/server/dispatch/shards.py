@@ -14,6 +14,7 @@ from respkv import errors
 from respkv.commands.core.table import Growth, Spec
 from respkv.keyspace.suspension import ReadTooSlow
 from respkv.keyspace.values import ColdRead, ReadNeedsLog
+from respkv.raft.timing import NEVER
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import size_of
 from respkv.server.clients.connection import Connection
@@ -76,9 +77,11 @@ def entrance(call: Call, handle: ShardHandle, *, needs_log: bool = False) -> Ent
 
 
 def read_local(
-    handle: ShardHandle, spec: Spec, args: list[bytes], keys: Sequence[bytes] | None, now: float
+    handle: ShardHandle, spec: Spec, args: list[bytes], keys: Sequence[bytes] | None, now: float, is_held: bool = False
 ) -> Reply | LargeValue | NotLocal:
     """Executes a read on this node's replica, provided that it holds the leader lease at the monotonic time `now`.
+
+    With `is_held`, an up-to-date leader needs no lease. The caller must then hold the reply until it is confirmed.
 
     If the command's `keys` are given, `args` must be exactly as a client would send them. If `keys` is None, `args` may
     be prefixed with the client's database or ACL user, the read may publish `keymiss` notifications, and a GET of a
@@ -89,7 +92,7 @@ def read_local(
     error, and ColdRead.
     """
     machine = handle.machine
-    if machine is None or handle.lease.lease_until <= now:
+    if machine is None or handle.lease.lease_until <= (NEVER if is_held else now):
         return NOT_LOCAL
     try:
         if keys is None and (large_value := machine.large_value(args)) is not None:
@@ -106,16 +109,19 @@ def read_local(
         return NOT_LOCAL
 
 
-def read_together(reads: Sequence[tuple[ShardHandle, Spec, list[bytes]]], now: float) -> list[Reply] | None:
+def read_together(
+    reads: Sequence[tuple[ShardHandle, Spec, list[bytes]]], now: float, is_held: bool = False
+) -> list[Reply] | None:
     """Executes reads of plain keys, which are in their stored form, at one instant on this node's replicas.
 
     Returns None, having counted no lookups, if one fails or cannot be answered now, or the replies are large.
+    `is_held` is as for `read_local`.
     """
     replies: list[Reply] = []
     counted: dict[LookupCounts, tuple[int, int]] = {}
     for handle, spec, args in reads:
         machine = handle.machine
-        if machine is None or handle.lease.lease_until <= now:
+        if machine is None or handle.lease.lease_until <= (NEVER if is_held else now):
             break
         counted.setdefault(machine.lookups, (machine.lookups.hits, machine.lookups.misses))
         try:

@@ -27,7 +27,7 @@ def read_from_a_deposed_leader(sim, *, freezes_clocks):
 
 @finds("answered_without_lease")
 def test_a_leader_that_was_paused_does_not_answer_from_its_old_data():
-    with Sim() as sim:
+    with Sim(read_mode="lease") as sim:
         assert read_from_a_deposed_leader(sim, freezes_clocks=False) == b"new"
 
 
@@ -63,7 +63,7 @@ def test_a_read_sees_the_write_that_was_just_acknowledged():
 
 @finds("own_writes_unseen")
 def test_a_read_sees_the_earlier_writes_of_its_pipeline():
-    with Sim() as sim:
+    with Sim(read_mode="lease") as sim:
         client, acks = sim.connect("a"), sim.hold(ACK, targets="a")
         client.send("INCR key")
         sim.run(0.01)

@@ -71,14 +71,15 @@ def test_a_deposed_leader_that_does_not_know_it_yet_serves_no_read(read_mode):
         assert (client.outcome(), first) == (b"x", [b"x"])
 
 
-def test_a_read_does_not_overtake_a_waiting_read(sim):
-    restore_lease = drop_lease(sim)
-    waiting = submit(sim, "a", "STRLEN log", is_read=True)
-    restore_lease()
-    behind = submit(sim, "a", "STRLEN log", is_read=True)
-    assert waiting == behind == []
-    sim.run(0)
-    assert waiting == behind == submit(sim, "a", "STRLEN log", is_read=True) == [0]
+def test_a_read_does_not_overtake_a_waiting_read():
+    with Sim(read_mode="lease") as sim:
+        restore_lease = drop_lease(sim)
+        waiting = submit(sim, "a", "STRLEN log", is_read=True)
+        restore_lease()
+        behind = submit(sim, "a", "STRLEN log", is_read=True)
+        assert waiting == behind == []
+        sim.run(0)
+        assert waiting == behind == submit(sim, "a", "STRLEN log", is_read=True) == [0]
 
 
 @both_read_modes
@@ -112,21 +113,25 @@ def test_a_large_write_waits_for_earlier_reads():
         assert client.outcomes() == [0, b"OK"]
 
 
-def test_a_read_that_joins_an_entry_counts_as_in_flight(sim):
-    """Otherwise a later read, answered immediately once the lease is back, would see an older state."""
-    acks, restore_lease = sim.hold(ACK), drop_lease(sim)
-    reader = sim.send("a", "STRLEN log")
-    append(sim, "a", "x")
-    sim.run_until(lambda: sim.handle("a").inflight.proposals)
-    restore_lease()
-    reader.send("STRLEN log")
-    assert not reader.socket.wait(0.01)
-    acks.release()
-    assert reader.outcomes() == [0, 1]
-    assert_converged(sim, b"x")
+def test_a_read_that_joins_an_entry_counts_as_in_flight():
+    """Otherwise a later read, answered immediately under the lease, would see an older state."""
+    with Sim(read_mode="lease") as sim:
+        sim.call("a", "HSET hash first 1")
+        acks = sim.hold(ACK)
+        sim.send("a", "MULTI", "HSET hash second 2", "APPEND log x", "EXEC")
+        sim.run(0.01)
+        reader = sim.send("a", "HLEN hash")  # it waits for the entry in flight, or for the next execution
+        sim.run(0.01)
+        sim.send("a", [b"APPEND", b"other", bytes(1000)])
+        sim.run(0.01)
+        assert not sim.handle("a").reads
+        reader.send("STRLEN log")
+        assert not reader.socket.wait(0.01)
+        acks.release()
+        assert reader.outcomes() == [2, 1]
+        assert_converged(sim, b"x")
 
 
-@pytest.mark.slow
 @both_read_modes
 def test_a_forwarded_read_stays_ahead_of_the_following_write(read_mode):
     with Sim(read_mode=read_mode) as sim:

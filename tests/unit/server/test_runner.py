@@ -386,7 +386,7 @@ def test_a_read_that_cannot_be_answered_immediately_leaves_the_batched_route(
     found = {"corruption": Damaged(cast("Any", "f"), 0, ""), "needs log": False if name == b"GET" else ReadNeedsLog()}
     shard.stored[key] = found.get(what, b"1")
     if what == "no lease":
-        shard.lease.lease_until = world.time.now - 1
+        shard.lease.lease_until = float("-inf")
     elif what == "slow path":
         client.set_slow_path(MONITORED, on=True)
     elif what == "paused":
