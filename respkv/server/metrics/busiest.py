@@ -196,8 +196,10 @@ class Busiest:
         """Takes the samples that are due from the requests that were just submitted, as for `RequestLatency.sample`."""
         ends = list(accumulate((len(commands) for _, commands, _ in others), initial=len(single)))
         selects: dict[int, list[int]] = {}  # by request
-        while self._requests.due <= self._stats.commands and ends[-1]:
-            weight, index = self._requests.take(), self._random.randrange(ends[-1])
+        weights: list[int] = []
+        while self._requests.due <= self._stats.commands and len(weights) < ends[-1]:
+            weights.append(self._requests.take())
+        for weight, index in zip(weights, self._random.sample(range(ends[-1]), len(weights)), strict=True):
             if index < len(single):
                 connection, _, args = single[index]
                 self._count(connection.session, args, connection.session.database, weight)

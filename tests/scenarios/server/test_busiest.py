@@ -89,6 +89,15 @@ def test_rare_pipelines_count_by_their_commands_and_equal_keys_are_not_listed() 
         assert found["keys"] == []
 
 
+def test_no_command_of_a_short_pipeline_is_sampled_twice() -> None:
+    with Sim(nodes=1) as sim:
+        wire = sim.connect("a")
+        for turn in range(150):
+            wire.pipeline(*(f"GET {turn}:{number}" for number in range(20)))
+            sim.run(0.05)
+        assert keys(sim) == []
+
+
 def test_a_few_slow_commands_outrank_many_cheap_ones_and_old_load_is_forgotten() -> None:
     with Sim() as sim:
         costs.charge(sim.world, lambda _, args: 0.05 * (args[0] == b"LTRIM"))
