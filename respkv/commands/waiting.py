@@ -222,6 +222,7 @@ def has_effect(db: Db, args: Sequence[bytes]) -> bool:
     wait = wait_of(args)
     if wait is None or any(each.holds(db, key) for key, each in conditions_of(args, wait).items()):
         return True
+    db.note_uses(wait.keys)
     if not wait.needs_group:
         return False
     reading = reading_of(args)

@@ -77,7 +77,7 @@ class Db(StringOps, CollectionOps):
         this one has a write transaction open."""
         reader = Db(self._writer, self._now, self.slot_record)
         reader.ahead_ms, reader.pending_jump = self.ahead_ms, self.pending_jump
-        reader.encodings, reader.polls = self.encodings, self.polls
+        reader.encodings, reader.polls, reader.usage = self.encodings, self.polls, self.usage
         reader.idle, reader._raws, reader.writer_pages = self.idle, self._raws, self.writer_pages
         return reader
 
@@ -320,6 +320,9 @@ class Database:
 
     def check_expiry_applied(self, key: bytes) -> None:
         self._db.check_expiry_applied(self._prefix + key)
+
+    def note_uses(self, keys: Iterable[bytes]) -> None:
+        self._db.note_uses(map(self._prefix.__add__, keys))
 
     def record_all_uses(self, track_usage: Callable[[Usage], None]) -> None:
         self._db.record_all_uses(track_usage)

@@ -3,7 +3,7 @@
 The storage engine estimates when each key was last written (`Reader.written_ms`). An idle time may be too short, but
 never too long.
 
-TOUCH and RESTORE IDLETIME are recorded per key, for up to `_NOTES_MAX` keys. Reads are recorded separately
+TOUCH and RESTORE IDLETIME are recorded per key, for up to `_NOTES_MAX` keys. Other uses are recorded separately
 (`respkv.keyspace.usage`): under an LRU policy, and from the first request for an idle time on.
 """
 

@@ -33,6 +33,7 @@ PAGE_BYTES: Final = 200
 """The memory that the key index needs for one page of a large collection. Each page is stored under an internal key of
 its own."""
 _TIMERS_SAMPLED_MAX: Final = 10_000
+_TIME_BITS: Final = 44
 
 
 def keys_bytes(db: Db, rng: random.Random) -> int:
@@ -91,33 +92,52 @@ def random_keys(db: Db, sample_size: int, rng: random.Random) -> list[bytes]:
     return found
 
 
-def victims(db: Db, policy: str, count: int, samples: int, rng: random.Random) -> list[bytes]:
-    """Up to `count` keys that `policy` evicts first.
+def candidate_count(db: Db, policy: str) -> int:
+    """The number of keys that `policy` may evict, including hidden ones."""
+    engine = db.wait_for_engine()
+    return engine.expiring_count - engine.bucket_size(TIMERS_BUCKET) if policy.startswith("volatile") else len(engine)
 
-    Redis takes the best of `samples` candidates for each key. Taking the best `count` of `count * (samples + 1) / 2`
-    candidates is as good on average, and cheaper.
+
+def victims(
+    db: Db, policy: str, count: int, samples: int, rng: random.Random, now_ms: int = 0, score_max: int | None = None
+) -> list[bytes]:
+    """The `count` keys that `policy` evicts first among `samples` times as many, except those above `score_max`.
+
+    That limit refers to the `sampled_scores` of the time `now_ms`.
     """
-    volatile, _, criterion = policy.partition("-")
-    pool = count if criterion == "random" else max(samples, count * (samples + 1) // 2)
-    choose = random_volatile if volatile == "volatile" else random_keys
-    candidates = db.hidden.exclude(list(dict.fromkeys(choose(db, pool, rng))))
-    if criterion == "random" or len(candidates) <= count:
-        return candidates[:count]
-    scores = _scores(db, candidates, criterion)
-    return [candidates[at] for at in sorted(range(len(candidates)), key=scores.__getitem__)[:count]]
+    if policy.endswith("random"):
+        return _candidates(db, policy, count, rng)[:count]
+    candidates = _candidates(db, policy, count * samples, rng)
+    scores = _scores(db, candidates, policy, now_ms)
+    first = sorted(range(len(candidates)), key=scores.__getitem__)[:count]
+    return [candidates[at] for at in first if score_max is None or scores[at] <= score_max]
 
 
-def _scores(db: Db, keys: list[bytes], criterion: str) -> list[int]:
-    """A score for each key. The key with the lowest score is evicted first."""
+def sampled_scores(db: Db, policy: str, sample_size: int, rng: random.Random, now_ms: int) -> list[int]:
+    """The scores of up to `sample_size` random candidates of a policy that is not random. The lowest goes first.
+
+    They are relative to the shard's time `now_ms`, so that those of different shards can be compared.
+    """
+    return _scores(db, _candidates(db, policy, sample_size, rng)[:sample_size], policy, now_ms)
+
+
+def _candidates(db: Db, policy: str, sample_size: int, rng: random.Random) -> list[bytes]:
+    choose = random_volatile if policy.startswith("volatile") else random_keys
+    found = db.hidden.exclude(list(dict.fromkeys(choose(db, sample_size, rng))))
+    rng.shuffle(found)  # they are grouped by database
+    return found
+
+
+def _scores(db: Db, keys: list[bytes], policy: str, now_ms: int) -> list[int]:
     usage = db.usage
-    if criterion == "ttl":
-        return [at_ms or 0 for at_ms in map(db.wait_for_engine().expiry, keys)]
-    if isinstance(usage, Frequency):
-        return list(map(usage.count, keys))
-    written = db.idle.used_ms_of(keys)
-    if isinstance(usage, Recency) and usage:
-        return list(map(max, map(usage.used_ms, keys), written))
-    return written
+    if policy.endswith("ttl"):
+        return [(at_ms or 0) - now_ms for at_ms in map(db.wait_for_engine().expiry, keys)]
+    written = zip(keys, db.idle.used_ms_of(keys), strict=True)
+    if isinstance(usage, Frequency):  # of keys with equal counters, the newest has had the least time to be used
+        return [(usage.count(key, at_ms) << _TIME_BITS) + at_ms - now_ms for key, at_ms in written]
+    if isinstance(usage, Recency):  # a record is exact, whereas a merge makes the estimated write times later
+        return [(usage.used_ms(key) or at_ms) - now_ms for key, at_ms in written]
+    return [at_ms - now_ms for _, at_ms in written]
 
 
 def enough(db: Db, keys: list[bytes], memory_bytes: int, data_bytes: int = 0) -> list[bytes]:

@@ -6,7 +6,7 @@ for every reader. Its record is removed later, by a Raft log entry. Methods take
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from respkv import errors
@@ -205,6 +205,13 @@ class ReadView:
         if self.batch is None and self._engine.clock_ms < (self._engine.expiry(key) or 0) <= self.now_ms:
             raise ReadNeedsLog
 
+    def note_uses(self, keys: Iterable[bytes]) -> None:
+        """Records a use of `keys`, if uses are tracked (`respkv.keyspace.usage`). Call it before they are written."""
+        if isinstance(self.usage, Frequency) and self._changes is not None:  # an execution may be repeated
+            self._changes.counter_updates += self.usage.updates_of(keys, self.exists)
+        elif self.usage is not None:
+            self.usage.note_all(keys, self.exists)
+
     def record_all_uses(self, track_usage: Callable[[Usage], None]) -> None:
         """Starts to record every use of a key, for `idle_ms`. `track_usage` hands a new record to the read paths."""
         if self.usage is None:
@@ -224,7 +231,9 @@ class ReadView:
 
     def frequency(self, key: bytes) -> int | None:
         """The LFU counter of a key (`respkv.keyspace.usage`); None unless the eviction policy is LFU."""
-        return self.usage.count(key) if isinstance(self.usage, Frequency) else None
+        if not isinstance(self.usage, Frequency):
+            return None
+        return self.usage.count(key, self.idle.used_ms(key) if key in self._engine else None)
 
     # --- strings
 

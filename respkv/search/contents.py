@@ -158,6 +158,8 @@ class Contents:
 
         It is valid until the next document is read.
         """
+        if self._db is not None:
+            self._db.note_uses([key])
         return self.read(key, partial(self.load, key, check))()
 
     def load(

@@ -139,6 +139,7 @@ class Pin:
     def content(self, key: bytes, check: Check) -> Any:
         """Returns the content that the document `key` has in the pinned state."""
         check()
+        self._db.note_uses([key])
         return self.cold.read(key, partial(self._load, key, check))()
 
     def _load(self, key: bytes, check: Check) -> Callable[[], Any]:

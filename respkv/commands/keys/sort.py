@@ -277,8 +277,7 @@ def _value(db: Db, key: bytes, field: bytes) -> bytes | None:
     if len(key) > KEY_BYTES_MAX or key.startswith(RESERVED):  # clients cannot create such a key
         return None
     db.check_expiry_applied(key)
-    if (usage := db.usage) is not None and usage.complete_since_ms is not None:
-        usage.note(db.stored(key))
+    db.note_uses([key])
     if not field:
         return db.strings([key])[0]
     value = db.any_collection(key)

@@ -8,10 +8,11 @@ included. Usage is polled ten times per second, so it can exceed a limit by the 
 In-memory collections (the cached elements of hashes, lists and similar types) get the part of `maxmemory` that keys do
 not use, up to `collection-memory`, shared between the shards.
 
-Above a limit, each leader chooses *victims* (keys to evict) in its own shards, enough to cover those shards' share of
-the excess and of the growth expected before the next poll, and replicates their removal. With `noeviction`, or if the
-policy finds no victim in the shards led here, commands flagged `denyoom` get `-OOM`; reads and deletes continue. A
-leader announces that its shard is full (`ShardFull`), so that other nodes refuse writes instead of forwarding them.
+Above a limit, each leader chooses *victims* (keys to evict) in its own shards, enough to cover those shards' share
+(`respkv.server.limits.victim_quotas`) of the excess and of the growth expected before the next poll, and replicates
+their removal. With `noeviction`, or if the policy finds no victim in the node's shards, commands flagged `denyoom` get
+`-OOM`; reads and deletes continue. A leader announces that its shard is full (`ShardFull`), so that other nodes refuse
+writes instead of forwarding them.
 `respkv.server.limits.degradation` covers replicas whose limits or usage differ.
 
 With `noeviction`, a leader's entries in flight count too. No key is evicted for them, because they may still be lost.
@@ -21,6 +22,7 @@ The pages of a dropped collection count as usage until they are removed, but no 
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -40,6 +42,7 @@ from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.reply import Reply
 from respkv.server.host.memory import usable_bytes
+from respkv.server.limits.victim_quotas import Quota, VictimQuotas, VictimScores
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.pipeline.callers import awaited
@@ -53,6 +56,8 @@ SHARD_FULL: Final = 60
 ANNOUNCE_INTERVAL_S: Final = 1.0
 VICTIMS_MAX: Final = 5000  # per log entry
 COLLECTIONS_BYTES_MIN: Final = 1 << 20  # per shard
+_SCORES_WAIT_S: Final = 0.25  # by then, the other leaders have noticed the same excess
+_LEADERS_WAIT_S: Final = 10.0  # for other leaders to begin evicting; it covers an election
 _HEADROOM_DIVISOR: Final = 10  # at most this fraction of a limit is freed for expected growth
 
 NO_EVICTION: Final = "noeviction"
@@ -110,14 +115,20 @@ class _Limit:
         self._growth_bytes = max(0, used_bytes - self.used_bytes) if self._by_shard else 0
         self._by_shard, self.used_bytes = by_shard, used_bytes
 
-    def share_of(self, shard: int) -> _Share:
+    @property
+    def excess_bytes(self) -> int:
+        """What the node must free, including the growth that is expected before the next poll."""
         over_bytes = self.used_bytes - self.pending_bytes - self.limit_bytes
         if not self.limit_bytes or over_bytes <= 0:
-            return _Share(0, 0)
-        held_bytes = self._by_shard.get(shard, 0)
+            return 0
         # A measurement can jump, for example when a replica is loaded. The cap keeps that from emptying the shard.
-        excess_bytes = over_bytes + min(self._growth_bytes, self.limit_bytes // _HEADROOM_DIVISOR)
-        return _Share(held_bytes, excess_bytes * held_bytes // max(1, self.used_bytes - self._fixed_bytes) + 1)
+        return over_bytes + min(self._growth_bytes, self.limit_bytes // _HEADROOM_DIVISOR)
+
+    def share_of(self, shard: int, quotas: dict[int, Quota]) -> _Share:
+        weights = {each: self._by_shard.get(each, 0) * quota.fraction for each, quota in quotas.items()}
+        if not weights.get(shard):
+            return _Share(0, 0)
+        return _Share(self._by_shard[shard], math.ceil(self.excess_bytes * weights[shard] / sum(weights.values())))
 
 
 def _is_migrating(replica: Replica) -> bool:
@@ -132,7 +143,7 @@ class Evictor(Service):
     total, and in the current episode (0 while usage is within the limits).
     """
 
-    messages = (ShardFull,)
+    messages = (ShardFull, VictimScores)
 
     def __init__(
         self,
@@ -150,6 +161,7 @@ class Evictor(Service):
         self._record_latency = note
         self._now = clock.now
         self._rng = random.Random()
+        self._quotas = VictimQuotas(replicas, messenger.broadcast, clock, self._rng)
         self._memory, self._data = _Limit(), _Limit()
         self._policy, self._samples = NO_EVICTION, 5
         self._collection_bytes = 0
@@ -214,9 +226,9 @@ class Evictor(Service):
         if self._policy == NO_EVICTION and (memory.limit_bytes or data.limit_bytes):
             self._count_entries_in_flight()
         over = memory.is_exceeded or data.is_exceeded
+        self._track_time_over_limit(over)
         full = over and not self._start_evictions()
         divide_memory(budget_bytes, [replica.machine.db.pages for replica in self._replicas])
-        self._track_time_over_limit(over)
         self._set_full(full)
         self._expire_announcements()
 
@@ -261,6 +273,7 @@ class Evictor(Service):
                 replica.handle.track_usage(usage)
             if usage is not None:
                 usage.advance(replica.machine.time.now_ms())
+                usage.compact(len(replica.engine))
             if isinstance(usage, Frequency):
                 usage.log_factor, usage.decay_minutes = self._log_factor, self._decay_minutes
 
@@ -272,48 +285,68 @@ class Evictor(Service):
             return False
         began_at = self._now()
         led = [replica for replica in self._replicas if replica.group.readable and replica.group.leader]
-        # A shard that is receiving or giving away slots may have no victims, while the other shards' leaders evict.
-        found = len(led) < len(self._replicas) and all(map(_is_migrating, led)) if led else self._leaders_can_evict()
+        found = self._others_can_evict(led) if led else self._leaders_can_evict()
         pending = [replica.machine.db.track_drops().pending_size() for replica in led]
         self._memory.pending_bytes = PAGE_BYTES * sum(count for count, _ in pending)
         self._data.pending_bytes = sum(size_bytes for _, size_bytes in pending)
+        if len(self._handles) > 1:
+            self._quotas.share_scores(led, self._policy)
+        excess_fraction = max(limit.excess_bytes / max(1, limit.used_bytes) for limit in (self._memory, self._data))
+        quotas = self._quotas.quotas(self._policy, self._samples, excess_fraction)
+        waits = self.exceeded_s[1] < _SCORES_WAIT_S and not all(
+            each in led or self._is_evicting(each) for each in self._replicas
+        )
         for replica in led:
-            found = self._evict(replica) or found
+            found = self._evict(replica, {} if waits else quotas) or found
         self._record_latency("eviction-cycle", self._now() - began_at)
         return found
+
+    def _is_evicting(self, replica: Replica) -> bool:
+        return self._quotas.scores_of(replica.shard.id, self._policy) is not None
+
+    def _has_victims(self, replica: Replica) -> bool:
+        return bool(victims(replica.machine.db, self._policy, 1, self._samples, self._rng))
+
+    def _others_can_evict(self, led: list[Replica]) -> bool:
+        """Returns whether the leaders of this node's other shards will make room."""
+        others = [replica for replica in self._replicas if replica not in led]
+        if others and all(map(_is_migrating, led)):  # a shard that receives or gives away slots may have no victims
+            return True
+        is_early = self.exceeded_s[1] < _LEADERS_WAIT_S  # a leader that stays below its own limit never evicts
+        return any((is_early or self._is_evicting(each)) and self._has_victims(each) for each in others)
 
     def _leaders_can_evict(self) -> bool:
         """On a node that leads no shard, returns whether its replicas hold keys that the policy evicts.
 
         A full node needs them in every shard. Otherwise it would regain the shard that has none, and be full again.
         """
-        has_victims = (
-            _is_migrating(replica) or bool(victims(replica.machine.db, self._policy, 1, 1, self._rng))
-            for replica in self._replicas
-        )
+        has_victims = (_is_migrating(replica) or self._has_victims(replica) for replica in self._replicas)
         return not self._replicas or (all(has_victims) if self.is_full else any(has_victims))
 
-    def _evict(self, replica: Replica) -> bool:
-        """Proposes the eviction of the shard's share of the excess. Returns False if there is no victim."""
+    def _evict(self, replica: Replica, quotas: dict[int, Quota]) -> bool:
+        """Proposes the eviction of the shard's share of the excess, if any. Returns False if it cannot make room."""
         shard, db = replica.shard.id, replica.machine.db
         drops = db.track_drops()
         replica.cleanup.start()
         if shard in self._evicting or not drops.knows_sizes or replica.handle.group is None:
             return True
-        memory, data, key_count = self._memory.share_of(shard), self._data.share_of(shard), len(db.wait_for_engine())
-        count = max(memory.victim_count(key_count, KEY_BYTES), data.victim_count(key_count, 1))
-        if not count:  # removing the orphans will do
+        if not (self._memory.excess_bytes or self._data.excess_bytes):  # removing the orphans will do
             return True
-        keys = victims(db, self._policy, min(VICTIMS_MAX, count), self._samples, self._rng)
-        if keys:
-            self._evicting.add(shard)
-            drops.identify(keys).then(partial(self._propose, replica, drops, keys))
-        return bool(keys)
+        memory, data = self._memory.share_of(shard, quotas), self._data.share_of(shard, quotas)
+        key_count = len(replica.engine)
+        if count := max(memory.victim_count(key_count, KEY_BYTES), data.victim_count(key_count, 1)):
+            _, samples, cutoff = quotas[shard]
+            now_ms = replica.machine.time.now_ms()
+            if keys := victims(db, self._policy, min(VICTIMS_MAX, count), samples, self._rng, now_ms, cutoff):
+                self._evicting.add(shard)
+                drops.identify(keys).then(partial(self._propose, replica, drops, keys, quotas))
+                return True
+        return self._has_victims(replica)
 
-    def _propose(self, replica: Replica, drops: DropTracker, keys: list[bytes]) -> None:
+    def _propose(self, replica: Replica, drops: DropTracker, keys: list[bytes], quotas: dict[int, Quota]) -> None:
         """Proposes the eviction of as many of `keys` as are needed now, which may be after a wait for the disk."""
         shard, db = replica.shard.id, replica.machine.db
-        excess = [limit.share_of(shard).excess_bytes for limit in (self._memory, self._data)]
+        excess = [limit.share_of(shard, quotas).excess_bytes for limit in (self._memory, self._data)]
         if db.drops is not drops or not replica.group.leader or not any(excess) or self._policy == NO_EVICTION:
             self._evicting.discard(shard)
             return
@@ -358,7 +391,10 @@ class Evictor(Service):
         oldest = self._now() - 3 * ANNOUNCE_INTERVAL_S
         self._announced_full = {shard: at for shard, at in self._announced_full.items() if at >= oldest}
 
-    def receive(self, _leader: str, message: ShardFull) -> None:
+    def receive(self, _leader: str, message: ShardFull | VictimScores) -> None:
+        if isinstance(message, VictimScores):
+            self._quotas.receive(message)
+            return
         if message.full:
             self._announced_full[message.shard] = self._now()
         else:

@@ -54,22 +54,19 @@ class Operation:
     """Whether the leader accepts these arguments from another node."""
     is_read: Callable[[list[bytes]], bool] = lambda _args: False
     """Whether the operation only reads, so that it needs no Raft log entry."""
-    keys: Callable[[list[bytes], bool], Sequence[bytes]] = lambda _args, _accessed: ()
-    """Returns the stored keys that the operation names.
-
-    If the second argument is true, returns only those whose access counts for LRU and LFU eviction.
-    """
+    keys: Callable[[list[bytes]], Sequence[bytes]] = lambda _args: ()
+    """Returns the stored keys that the operation names."""
     growth: Callable[[list[bytes]], Growth] = lambda _args: Growth.FEW_BYTES
     """How much the operation may add to the stored data, which decides if it is refused when space is short."""
 
 
-def _keys_in_database(args: list[bytes], accessed: bool) -> list[bytes]:
+def _keys_in_database(args: list[bytes]) -> list[bytes]:
     prefix = prefix_of(database_of(args[1]))
-    return [prefix + key for key in keys_of(args[2:], accessed=accessed)]
+    return [prefix + key for key in keys_of(args[2:])]
 
 
-def _keys_of_transaction(args: list[bytes], accessed: bool) -> list[bytes]:
-    return [key for command in transaction_of(args).commands for key in keys_of(command, accessed=accessed)]
+def _keys_of_transaction(args: list[bytes]) -> list[bytes]:
+    return [key for command in transaction_of(args).commands for key in keys_of(command)]
 
 
 def _growth_of_transaction(args: list[bytes]) -> Growth:
@@ -115,7 +112,7 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
         keys=_keys_of_transaction,
         growth=_growth_of_transaction,
     ),
-    WATCH_OP: Operation(is_read=lambda _args: True, keys=lambda args, _accessed: args[1:], growth=_no_growth),
+    WATCH_OP: Operation(is_read=lambda _args: True, keys=lambda args: args[1:], growth=_no_growth),
     BLOCK_OP: Operation(is_valid=lambda args: is_valid_block(args, can_run), growth=lambda args: growth_of(args[5:])),
     WITHDRAW_OP: Operation(is_valid=is_valid_withdraw, growth=_no_growth),
     PEEK_OP: Operation(
@@ -139,7 +136,7 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
     VALIDATE_OP: Operation(
         is_valid=_is_valid_validation,
         is_read=_is_valid_validation,
-        keys=lambda args, accessed: () if accessed else args[3:],
+        keys=lambda args: args[3:],
         growth=_no_growth,
     ),
     SYSTEM_OP: Operation(is_valid=_is_valid_system_op),  # see `system_op`
@@ -220,15 +217,15 @@ def can_read(args: list[bytes]) -> bool:
     return args[0] in COMMANDS and spec.kind == "data" and spec.is_readonly
 
 
-def keys_of(args: list[bytes], *, accessed: bool = False) -> Sequence[bytes]:
-    """Returns the stored keys that a command names. With `accessed`, only those that count for LRU and LFU."""
+def keys_of(args: list[bytes]) -> Sequence[bytes]:
+    """Returns the stored keys that a command names."""
     if args[0] in OPERATIONS:
-        return OPERATIONS[args[0]].keys(args, accessed)
+        return OPERATIONS[args[0]].keys(args)
     try:
         spec = resolve(args)
     except RespError:  # the command will be rejected
         return ()
-    return () if accessed and not is_access(spec) else spec_keys(spec, args)
+    return spec_keys(spec, args)
 
 
 def uses_only_named_keys(args: list[bytes]) -> bool:
@@ -255,9 +252,16 @@ def uses_indexes(args: list[bytes]) -> bool:
 
 
 @cache
-def is_access(spec: Spec) -> bool:
-    """Whether the command counts as an access to its keys for LRU and LFU. Those that only inspect a key do not."""
-    return spec.name.partition("|")[0] not in _INSPECTING
+def is_use(spec: Spec) -> bool:
+    """Whether the command is a use of its keys (`respkv.keyspace.usage`). For a script, only its calls are."""
+    return spec.name.partition("|")[0] not in _INSPECTING and spec.group != "scripting"
+
+
+def used_keys(spec: Spec, args: list[bytes]) -> Sequence[bytes]:
+    """Returns the keys that a client's command uses."""
+    if not is_use(spec):
+        return ()
+    return keys_of(args) if spec.subcommands else spec_keys(spec, args)
 
 
 @cache

@@ -155,7 +155,7 @@ def test_lfu_counts_the_keys_of_every_shard(node: Node) -> None:
         node.client.pipeline().sadd(node.a, 1).sadd(node.b, 1).sadd(node.c, 1).execute()
         node.client.sinter(node.b, node.c, node.a)
     node.wait_settled()
-    assert [node.client.object("FREQ", key) for key in keys] == [LFU_INIT + 6] * 3
+    assert [node.client.object("FREQ", key) for key in keys] == [LFU_INIT + 5] * 3  # the creation is no use
 
 
 def test_lru_records_a_read_on_every_shard(node: Node) -> None:

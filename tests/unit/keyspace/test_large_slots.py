@@ -37,7 +37,7 @@ def shard(shard: OneShard) -> OneShard:
 def test_lru_spares_the_oldest_keys_if_they_are_read(shard: OneShard, policy: str) -> None:
     shard.db.usage = usage = Recency()
     usage.now_ms = NOW_MS + 1
-    usage.note_all(KEYS[:1000])
+    usage.note_all(KEYS[:1000], bool)
     rng = random.Random(1)
     chosen = [key for _ in range(20) for key in victims(shard.db, policy, 100, 5, rng)]
     assert len(chosen) == 2000

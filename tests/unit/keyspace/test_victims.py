@@ -57,7 +57,7 @@ def test_lru_evicts_the_least_recently_written_keys(db: Db) -> None:
 def test_lru_spares_recently_read_keys(db: Db) -> None:
     db.usage = Recency()
     db.usage.now_ms = db.now_ms + 1
-    db.usage.note_all([b"k0", b"k1", b"k2"])
+    db.usage.note_all([b"k0", b"k1", b"k2"], bool)
     assert choose(db, "allkeys-lru", 10) == set(range(3, 13))
     assert db.idle_ms(b"k0") == 0
 
@@ -175,11 +175,25 @@ def test_use_is_forgotten_after_two_generations() -> None:
     recency = Recency()
     recency.now_ms = 7
     recency.note(b"old")
-    recency.note_all(keys[: len(keys) // 2])
+    recency.note_all(keys[: len(keys) // 2], bool)
     assert recency.used_ms(b"old") == 7
-    recency.note_all(keys[len(keys) // 2 :])
+    recency.note_all(keys[len(keys) // 2 :], bool)
+    recency.compact(1000)
     assert recency.used_ms(b"old") == 0
     assert recency.used_ms(keys[-1]) == 7
+
+
+def test_a_shard_with_many_keys_remembers_most_of_the_older_uses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("respkv.keyspace.usage.GENERATION_MAX", 100)
+    keys, recency = [b"key:%d" % number for number in range(5000)], Recency()
+    for number, key in enumerate(keys, 1):
+        recency.advance(number)
+        recency.note(key)
+        recency.compact(number)
+    assert sum(recency.used_ms(key) == number for number, key in enumerate(keys, 1)) > 0.7 * len(keys)
+    assert not any(recency.used_ms(b"other:%d" % number) for number in range(1000))
+    recency.note_unseen_writes(keys)
+    assert not any(map(recency.used_ms, keys))
 
 
 def test_the_fast_path_does_not_record_a_key_that_it_leaves_to_the_slow_path() -> None:
@@ -193,7 +207,7 @@ def test_the_fast_path_does_not_record_a_key_that_it_leaves_to_the_slow_path() -
 
     get = RecordingRecency().recording_uses(lambda slot, key: found[key])
     assert [get(0, key) for key in found] == [b"value", None, False]
-    assert RecordingRecency.noted == [b"plain", b"absent"]
+    assert RecordingRecency.noted == [b"plain"]
 
 
 @pytest.mark.slow
