@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from respkv.admin.client import Address, Client
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import SLOWLOG_ENTRIES, sample_cluster
+from respkv.cli import top
 from tests.support.running import embedded_server
 
 
@@ -19,3 +22,16 @@ def test_monitoring_fills_neither_the_rates_nor_the_slow_commands() -> None:
     assert (new["commands"] - old["commands"], new["by_command"].keys() - old["by_command"].keys()) == (1, {"set"})
     assert new["monitoring"] - old["monitoring"] >= 4 * SLOWLOG_ENTRIES
     assert now["slow"][0]["command"] == "SET key value"
+
+
+def test_top_names_a_noisy_client_and_its_key(capsys: pytest.CaptureFixture[str]) -> None:
+    with embedded_server() as server, server.client() as client:
+        client.client_setname("billing")
+        for _ in range(5):
+            pipeline = client.pipeline(transaction=False)
+            for _ in range(400):
+                pipeline.get(b"cart:\x1b[2J")
+            pipeline.execute()
+        assert top.run(server.url, 0, once=True) == 0
+    rows = {row[0]: row[3] for row in map(str.split, reversed(capsys.readouterr().out.splitlines())) if len(row) > 3}
+    assert [rows[kind] for kind in ("client", "user", "key")] == ["billing", "default", r"cart:\x1b[2J"]

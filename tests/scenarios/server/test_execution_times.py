@@ -64,13 +64,22 @@ def test_a_slow_command_has_its_client_and_its_time(sim: Sim, node: str, name: s
 
 
 @pytest.mark.parametrize("node", ["a", "c"])
-@pytest.mark.parametrize("name", ["ltrim"])
-def test_the_percentiles_include_commands_that_are_too_fast_for_the_slow_log(sim: Sim, node: str, name: str) -> None:
-    run(sim, node, 0.002, *[f"{name.upper()} #0 0 1"] * 3)
+@pytest.mark.parametrize(
+    ("name", "lines"),
+    [
+        ("ltrim", ["LTRIM #0 0 1"]),
+        ("lrange", ["LRANGE #0 0 1"]),
+        ("eval_ro", ["EVAL_RO return(redis.call('LRANGE',KEYS[1],0,1)) 1 #0"]),
+        ("exec", ["MULTI", "LRANGE #0 0 1", "EXEC"]),
+    ],
+)
+def test_percentiles_include_commands_below_the_slow_log(sim: Sim, node: str, name: str, lines: list[str]) -> None:
+    run(sim, node, 0.002, *lines * 2)
     assert logged(sim) == []
+    assert values(sim, node, f"cmdstat_{name}")["usec_per_call"] == pytest.approx(2000, rel=0.2)
     assert values(sim, node, f"latency_percentiles_usec_{name}")["p50"] == pytest.approx(2000, rel=0.2)
     histogram: Any = sim.call(node, f"LATENCY HISTOGRAM {name}")
-    assert histogram[1][:2] == [b"calls", 3]
+    assert histogram[1][:2] == [b"calls", 2]
 
 
 def test_a_forwarded_command_has_one_entry_if_every_command_is_logged(sim: Sim) -> None:
