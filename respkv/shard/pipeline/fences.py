@@ -71,7 +71,7 @@ class Fences:
         for caller, token, args in splitting.items_of(batch):
             client, keys = caller.client_of(token), _written_keys(args)
             # A blocked client may be served until its withdrawal has been executed.
-            if not isinstance(client, str) and (keys or args[0] == WITHDRAW_OP):
+            if not (isinstance(client, str) or caller in batch.poppers) and (keys or args[0] == WITHDRAW_OP):
                 fence = self.raised.setdefault(shard, _Fence())
                 fence.clients.add(client)
                 fence.keys.update(keys if len(fence.keys) < KEYS_MAX else [_ALL_KEYS])
