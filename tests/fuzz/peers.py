@@ -461,6 +461,7 @@ def event_message(rng: Random) -> list[Any]:
             [peer_messages.DELIVER_SEQUENCE, 0, rng.randrange(2)],
             [peer_messages.MESSAGE_NUMBERS, 0, {rng.choice(("n1", "n2", "n3")): rng.randrange(9)}],
             [peer_messages.TERM_NOTICE, 0, *rng.choices(range(3), k=3), *rng.choices((False, True), k=2)],
+            [peer_messages.OWED_NOTICE, 0, rng.randrange(3), *rng.choices((False, True), k=2)],
             [peer_messages.DROPPED, 0],
             [peer_messages.PAUSE, 0, 1, rng.randrange(2), bool(rng.randrange(2))],
         )

@@ -13,6 +13,10 @@ end of its term, and on each new link. A node has a gap if a leader
 - has led while its link was down, or its link has closed before the end of its term was announced;
 - sends events after its successor has.
 
+**A transaction's messages** are a leader's, unless the client's node must publish them after the commit
+(`respkv.server.dispatch.exec_plan`). It then first sends a numbered `OwedNotice`. A node has a gap if its link closes
+before the next notice, or if the transaction's outcome stays unknown.
+
 A node without contact with a majority or a leader can rule out no gap, so it disconnects its subscribers repeatedly.
 Caches need none of this, because they can be invalidated instead (`respkv.server.events.changes`).
 """
@@ -28,8 +32,9 @@ import structlog
 from respkv.cluster.map import ClusterMap
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
+from respkv.server.clients.connection import Connection
 from respkv.server.events.channels import Channels
-from respkv.server.events.peer_messages import Dropped, MessageNumbers, PeerMessages, TermNotice
+from respkv.server.events.peer_messages import Dropped, MessageNumbers, OwedNotice, PeerMessages, TermNotice
 from respkv.shard.handle import ShardHandle
 
 log = structlog.get_logger()
@@ -44,7 +49,7 @@ class GapDetector(Service):
     that no longer leads it.
     """
 
-    messages = (MessageNumbers, TermNotice, Dropped)
+    messages = (MessageNumbers, TermNotice, OwedNotice, Dropped)
 
     def __init__(
         self,
@@ -74,6 +79,9 @@ class GapDetector(Service):
         self._failed_before: dict[int, int] = {}  # by shard: the gaps of earlier terms have been handled
         self._delivered_term: dict[int, int] = {}  # by shard, that of the latest events
         self._cut_off_ticks = 0
+        self._owed = 0  # the transactions whose messages this node has yet to publish
+        self._timed_out: list[Connection] = []  # the clients of those that may still commit
+        self._owing: set[str] = set()  # the nodes that owe messages
 
     def follow(self, cluster_map: ClusterMap) -> None:
         self._members = set(cluster_map.node_ids) - {self._node}
@@ -102,12 +110,37 @@ class GapDetector(Service):
         if group.is_replicated:  # otherwise only an earlier process has failed, whose clients are gone
             asyncio.get_running_loop().call_soon(self._check_notice, notice)  # a disconnect must not reenter Raft
 
+    def owe(self) -> None:
+        """Announces that this node is about to submit a transaction, and will publish its messages after the commit."""
+        self._count_owed(1)
+
+    def settle(self, connection: Connection, *, is_unknown: bool) -> None:
+        """Ends an `owe`. `is_unknown` means that the transaction has timed out, and so has published nothing."""
+        if is_unknown:
+            self._timed_out.append(connection)
+        else:
+            self._count_owed(-1)
+
+    def _count_owed(self, change: int, *, has_gap: bool = False) -> None:
+        self._owed += change
+        notice = OwedNotice(0, self._peer_messages.next_number(), self._owed > 0, has_gap)
+        self._peer_messages.notify_all(notice)
+        self._on_owed(self._node, notice)
+
+    def _report_timeouts(self) -> None:
+        """Reports a gap once a transaction can no longer commit, so that subscribers resynchronize after it."""
+        for connection in [each for each in self._timed_out if not self._handles[0].fences.has_late_write(each)]:
+            self._timed_out.remove(connection)
+            self._count_owed(-1, has_gap=True)
+
     def _numbers(self) -> dict[str, int]:
         return self._known | {self._node: max(self._peer_messages.number, self._known.get(self._node, 0))}
 
     def link_up(self, peer: str) -> None:
         self._check_number(peer, self._known.get(peer, 0))  # a new process does not know its predecessor's yet
         self._messenger.send(peer, MessageNumbers(0, self._numbers()))
+        if self._owed:
+            self._messenger.send(peer, OwedNotice(0, 0, owes=True, has_gap=False))
         for (node, shard), term in self._terms.items():
             if node == self._node and self._handles[shard].leads:
                 self._messenger.send(peer, TermNotice(0, 0, shard, term, leads=True, has_gap=True))
@@ -128,12 +161,15 @@ class GapDetector(Service):
         elif term:
             self._on_gap(f"the notifications of shard {shard} have arrived out of order from {peer}")
 
-    def receive(self, peer: str, message: MessageNumbers | TermNotice | Dropped) -> None:
+    def receive(self, peer: str, message: MessageNumbers | TermNotice | OwedNotice | Dropped) -> None:
         match message:
             case MessageNumbers():
                 self._on_numbers(peer, message.numbers)
             case TermNotice():
                 self._on_notice(peer, message)
+            case OwedNotice():
+                self.on_message(peer, message.number)
+                self._on_owed(peer, message)
             case Dropped():
                 self._on_gap(f"{peer} has dropped a message, because its link is too slow")
 
@@ -160,6 +196,11 @@ class GapDetector(Service):
             self._on_term_ended(notice.led_shard, peer)
         self._check_notice(notice)
 
+    def _on_owed(self, node: str, notice: OwedNotice) -> None:
+        (self._owing.add if notice.owes else self._owing.discard)(node)
+        if notice.has_gap:
+            self._on_gap(f"a transaction with a message has timed out on {node}")
+
     def _matters(self, shard: int, term: int) -> bool:
         return shard in self._owning and term >= self._failed_before.get(shard, 0)
 
@@ -178,6 +219,9 @@ class GapDetector(Service):
     def link_down(self, peer: str) -> None:
         """A leader's gap is handled when its shard has a successor, so that a crash disconnects subscribers once."""
         self._linked.discard(peer)
+        if peer in self._owing:
+            self._owing.remove(peer)
+            self._on_gap(f"the link to {peer} has failed")
         for shard in [shard for node, shard in self._terms if node == peer]:
             term = self._terms.pop((peer, shard))
             if not self._matters(shard, term):
@@ -200,4 +244,5 @@ class GapDetector(Service):
             self._messenger.broadcast(MessageNumbers(0, numbers))
         for sender in self._known.keys() - self._linked - {self._node}:
             self._check_number(sender, self._known[sender])
+        self._report_timeouts()
         self._check_contact()

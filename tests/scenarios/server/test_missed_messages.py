@@ -7,7 +7,7 @@ import pytest
 from respkv.net.schema import OLDEST_PROTOCOL
 from respkv.raft.messages import ACK, APPEND
 from respkv.server.events.peer_messages import EVENTS, MESSAGE_NUMBERS, PEER_BYTES_MAX, PUBLISH, TERM_NOTICE
-from respkv.shard.protocol.messages import FORWARDED
+from respkv.shard.protocol.messages import FORWARD, FORWARDED
 from respkv.shard.state import executor
 from tests.scenarios.server.pushes import (
     OUTCOME,
@@ -381,3 +381,38 @@ def test_a_node_of_the_previous_release_causes_no_disconnect(monkeypatch):
         assert subscriber.replies(2) == [message("1"), message("2")]
         sim.kill("a")
         assert not is_disconnected(sim, subscriber, 3)
+
+
+# -- transactions whose client's node publishes
+
+JOIN = ("MULTI", "SUBSCRIBE other", "SET key 1", "PUBLISH news m", "EXEC")
+
+
+@finds("owed_message_forgotten")
+def test_a_node_that_dies_between_a_commit_and_its_message_disconnects_the_subscribers():
+    with Sim() as sim:
+        subscribers, _ = [subscribe(sim, name) for name in "ab"], sim.hold(targets="c")
+        sim.send("c", *JOIN)
+        sim.run_until(lambda: sim.call("a", "GET key"))
+        sim.kill("c")
+        assert all(is_disconnected(sim, each) for each in subscribers)
+
+
+def test_a_node_that_dies_after_that_message_disconnects_nobody():
+    with Sim() as sim:
+        subscriber = subscribe(sim, "b")
+        sim.send("c", *JOIN)
+        assert subscriber.reply() == message("m")
+        sim.run(0.05)
+        sim.kill("c")
+        assert not is_disconnected(sim, subscriber, 2)
+
+
+def test_a_transaction_that_times_out_disconnects_the_subscribers_once_it_has_committed():
+    with Sim(cluster_timeout_ms=300) as sim:
+        subscribers, late = [subscribe(sim, name) for name in "bc"], sim.hold(FORWARD, sources="c")
+        assert sim.send("c", *JOIN).outcomes()[-1] == "TIMEOUT"
+        assert not is_disconnected(sim, subscribers[0])
+        late.release()
+        assert all(is_disconnected(sim, each) for each in subscribers)
+        assert sim.call("b", "GET key") == b"1"

@@ -90,3 +90,8 @@ def publish_needs_no_majority(replace: Replace) -> None:
 @mutation("a message overtakes the invalidations of a leader that is late")
 def late_leader_not_invalidated(replace: Replace) -> None:
     replace(Feed, "invalidate_from", lambda _self, _nodes: None)
+
+
+@mutation("a node does not announce the messages that it will publish after a commit")
+def owed_message_forgotten(replace: Replace) -> None:
+    replace(GapDetector, "_on_owed", lambda *_, **__: None)
