@@ -1,7 +1,8 @@
 """Back-pressure for one connection: the reasons why it is paused, and the commands that wait meanwhile.
 
-A pause that stops reading also sets the reason `BUSY`, which is cleared last, when reading resumes. A client that is
-`HELD` usually waits for its reply, so reading stops only once it has sent more, or after `collect` a whole burst.
+Any pause but `HELD` also sets the reason `BUSY`, which is cleared last, when reading resumes. A paused client usually
+waits for its replies, and the node must notice if it gives up. Reading therefore stops only once it has sent more, or
+after `collect` a whole burst, or if it does not consume its replies.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class FlowControl:
             self.reasons |= HELD
             return
         self.reasons |= reason | BUSY
-        if not self._reads_ahead:
+        if reason == WRITE_BLOCKED and not self._reads_ahead:
             self._set_reading(False)
 
     def clear(self, reason: int) -> None:
@@ -100,11 +101,11 @@ class FlowControl:
             if self._collects_bytes > 0:
                 self.reasons |= BUSY
                 return
-        self.pause(BUSY)
+        self.reasons |= BUSY
         if self._reads_ahead:
             self.read_ahead_bytes += sum(sum(map(len, args)) for args in commands)
-            if len(self.backlog) > READ_AHEAD_COMMANDS:
-                self._set_reading(False)
+        if not self._reads_ahead or len(self.backlog) > READ_AHEAD_COMMANDS:
+            self._set_reading(False)
 
     def _set_reading(self, is_reading: bool) -> None:
         if is_reading != self._is_reading and self.transport is not None:

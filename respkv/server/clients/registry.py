@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, ValuesView
+from functools import partial
 from typing import Final, Protocol
 
 import structlog
@@ -14,7 +15,9 @@ from respkv.server.clients.activity import ClientActivity
 from respkv.server.clients.buffers import Buffers, measure
 from respkv.server.clients.capacity import ClientCapacity, ProbeResponse
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.departures import Departures
 from respkv.server.clients.reply_writer import ReplyWriter
+from respkv.server.clients.slow_path import DEPARTED
 from respkv.server.clients.sockets import keep_alive
 from respkv.system.clock import Clock
 
@@ -61,6 +64,7 @@ class ClientRegistry(Mapping[int, Connection]):
         self._on_remove = on_remove
         self._connections: dict[int, Connection] = {}
         self.capacity = ClientCapacity(config, self._connections, clock, probe_response)
+        self.departures = Departures(config, clock, partial(self.set_slow_path, DEPARTED))
         self._config = config
         self._stats = stats
         self._writer = writer
@@ -103,6 +107,11 @@ class ClientRegistry(Mapping[int, Connection]):
 
     def activate(self, connection: Connection) -> None:
         self.activity.activate(connection)
+
+    def end_input(self, connection: Connection) -> None:
+        """Handles a client that has closed its side, or whose connection is lost."""
+        if connection.reply_queue or connection.flow.backlog:
+            self.departures.add(connection)
 
     def unsubscribe(self, connection: Connection) -> None:
         """Stops all push messages to a client that has disconnected, has lost its permissions or has sent RESET."""

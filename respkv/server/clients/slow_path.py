@@ -13,6 +13,7 @@ MISS_EVENTS: Final = 1 << 2  # keyspace notifications for key misses are wanted
 RENAMED: Final = 1 << 3  # GET or SET is renamed
 TIMED: Final = 1 << 4  # the slow log threshold is so low that each command must be timed
 GATED: Final = 1 << 5  # the gate is closed for a slot handover
+DEPARTED: Final = 1 << 6  # a client that has gone has unfinished writes
 
 # These reasons follow from one client's session.
 UNAUTHENTICATED: Final = 1 << 8

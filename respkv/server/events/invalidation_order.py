@@ -19,7 +19,7 @@ from typing import cast
 from respkv.commands.core.table import Spec, find, resolve, spec_keys
 from respkv.reply import RespError
 from respkv.resp.encoder import OK
-from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
+from respkv.server.clients.batches import PipelineBatch, commands_of
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import PushedMessages, QueuedReplies
 from respkv.server.clients.reply_writer import DIRECT_BYTES
@@ -183,7 +183,7 @@ class Placement:
         if (uses := self._uses.get((connection, entry))) is None:
             if not self._uses:
                 asyncio.get_running_loop().call_soon(self._uses.clear)
-            commands = _commands_of(connection, entry)
+            commands = commands_of(connection, entry)
             replies = entry.replies if isinstance(entry, PipelineBatch) else [b""] * len(commands)
             uses = self._uses[connection, entry] = _KeyUses(commands, replies)
         return uses
@@ -230,13 +230,7 @@ def count_through_script(connection: Connection, commands: list[list[bytes]]) ->
 
 
 def _in_flight(connection: Connection) -> list[list[bytes]]:
-    return [args for entry in connection.reply_queue if entry.pending for args in _commands_of(connection, entry)]
-
-
-def _commands_of(connection: Connection, entry: QueuedReplies) -> list[list[bytes]]:
-    if isinstance(entry, PipelineBatch):
-        return entry.commands[: len(entry.replies)]
-    return [entry.commands[entry.connections.index(connection)]] if isinstance(entry, CrossClientBatch) else []
+    return [args for entry in connection.reply_queue if entry.pending for args in commands_of(connection, entry)]
 
 
 def _may_read(spec: Spec, keys: Sequence[bytes]) -> bool:
