@@ -13,7 +13,7 @@ from cyclopts.types import (
     ResolvedPath,
 )
 
-from tests.bench import application_report, machine, ordering, queues, request_table, requests, shard_links
+from tests.bench import application_report, machine, ordering, queues, read_modes, request_table, requests, shard_links
 from tests.bench.applications import (
     COMPARED_PROFILES,
     PROFILE_WORKLOADS,
@@ -211,6 +211,22 @@ def measure_ordering(*, rounds: PositiveInt = 5) -> int:
     """Compare pipelines across three shards with ordered-pipelines on and off: about 1 minute."""
     with scratch() as directory:
         return print_tables([*ordering.table(directory, rounds), ""], machine.describe(directory), set())
+
+
+@app.command(name="read-modes")
+def measure_read_modes(*, only: str = "", rounds: PositiveInt = 5, seconds: PositiveFloat = 0.5) -> int:
+    """Compare reads with read-mode readindex and lease: about 2 minutes.
+
+    Parameters
+    ----------
+    only
+        Measure the situations whose titles contain this text.
+    seconds
+        The length of each run.
+    """
+    with scratch() as directory:
+        lines = [*read_modes.table(directory, only, rounds, seconds), ""]
+        return print_tables(lines, machine.describe(directory), set())
 
 
 @app.command(name="sharding")
