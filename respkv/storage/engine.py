@@ -619,7 +619,7 @@ class Maintenance(Statistics, Protocol):
         """Asks `maintain` to compact even for a small gain: once or, with `wholly`, while there is such a gain."""
 
     def rewrite(self) -> Rewrite:
-        """Asks `maintain` to remove every record that is dead now. Make no other request until this one has ended."""
+        """Asks `maintain` to remove every record that is dead now. An earlier request may then never end."""
 
     def verify(self) -> Iterator[Callable[[], None] | None]:
         """Verifies the checksums of all data, in slices like `maintain`. Raises `Damaged` if any of it is corrupt.

@@ -90,8 +90,8 @@ class BitcaskMaintenance:
         self._repairs: dict[DataFile, FileRepair | None] = {}  # None if the file cannot be repaired
         self.reclaiming = False
         self.is_full_reclaim = False
-        self.rewrite: Rewrite | None = None
-        self._unrewritten: list[DataFile] | None = None  # the files that `rewrite` must replace, once it has begun
+        self.rewrite: Rewrite | None = None  # a request that has not begun
+        self._rewriting: tuple[Rewrite, list[DataFile]] | None = None  # a request that has begun, and its files
 
     def run(self) -> Iterator[Task | None]:
         """Runs the work that is due. Yields None after each slice, or a blocking task to run before resuming."""
@@ -152,7 +152,7 @@ class BitcaskMaintenance:
             elif self.reclaiming:
                 has_merged = yield from self._reclaim()
                 self.reclaiming = self.is_full_reclaim = self.is_full_reclaim and has_merged
-            elif self.rewrite is not None and self._unrewritten is None and not cask.is_appending:
+            elif self.rewrite is not None and not cask.is_appending:
                 yield from self._begin_rewrite(self.rewrite)
             elif self._tally_is_due():
                 yield from self._tally()
@@ -161,8 +161,8 @@ class BitcaskMaintenance:
                 self._choice_due = False  # if the merge fails, other work continues and the next tally retries
                 if file_range:
                     yield from self._merge(file_range)
-            elif self.rewrite is not None and self._unrewritten is not None:
-                yield from self._continue_rewrite(self.rewrite, self._unrewritten)
+            elif self._rewriting is not None:
+                yield from self._continue_rewrite(*self._rewriting)
             elif self._sweep_is_due():
                 yield from self._sweep()
             elif unhinted := self._unhinted():
@@ -205,9 +205,11 @@ class BitcaskMaintenance:
         files = self._cask.files.copy()
         if (yield from self._seal_through(files[-1])):
             yield from self._tally(files)
-            self._unrewritten = files
+            self._rewriting = request, files
         else:
             self._end_rewrite(request, NO_SPACE)
+        if self.rewrite is request:
+            self.rewrite = None
 
     def _continue_rewrite(self, request: Rewrite, files: list[DataFile]) -> Steps:
         """Merges the oldest of `files` that fits, so that no tombstone is needed. Any other merge counts too."""
@@ -224,7 +226,7 @@ class BitcaskMaintenance:
 
     def _end_rewrite(self, request: Rewrite, problem: str) -> None:
         request.end(problem)
-        self.rewrite = self._unrewritten = None
+        self._rewriting = None
 
     def _postpone_sweep(self) -> None:
         """Postpones sweeps until the recent writes average out to a light load, but by `SWEEP_PASSES` at most."""

@@ -5,7 +5,7 @@ A compaction keeps the rows that a view can read, and the files that it replaces
 
 from __future__ import annotations
 
-from respkv.storage.rewrite import NO_SPACE, Rewrite
+from respkv.storage.rewrite import CORRUPT, NO_SPACE, Rewrite
 from respkv.storage.rocksdb.database import Database
 
 
@@ -38,7 +38,7 @@ class PendingRewrite:
             return
         live = self._live_files()
         if not self._is_compacted and self._old & live:
-            self.request.end(NO_SPACE)
+            self.request.end(f"{NO_SPACE}. Or {CORRUPT}")
             return
         present = {path.name for path in self._database.path.glob("*.sst")} - live  # or still being written
         self._old = self._old & present if self._is_compacted else present
