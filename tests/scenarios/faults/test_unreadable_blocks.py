@@ -66,7 +66,7 @@ def test_a_compaction_of_rocksdb_finds_a_bad_sector():
         store(sim, KEYS)
         make_unreadable(sim, "c", KEYS[5])
         sim.call("c", "BGREWRITEAOF")
-        sim.run_until(lambda: not sim.replica("c").engine.reclaiming)
+        sim.run_until(lambda: sim.info("c")["aof_rewrite_in_progress"] == "0")
         settle(sim)
         assert_repaired(sim, "c")
 

@@ -1,0 +1,100 @@
+"""An erasure disturbs no client, and never reports success for files that it has not rewritten."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from respkv.tunables import Tunables
+from tests.sim.cluster import Sim
+
+
+def is_running(sim: Sim, name: str) -> bool:
+    return sim.info(name, "persistence")["aof_rewrite_in_progress"] == "1"
+
+
+def all_bytes(sim: Sim) -> bytes:
+    paths = sim.replica("a").store.path.parent.rglob("*")
+    return b"".join(path.read_bytes().rstrip(b"\0") for path in paths if path.is_file())
+
+
+@pytest.mark.slow
+def test_erasures_during_writes_and_a_failover_keep_the_history_linearizable() -> None:
+    with Sim(shards=2, tunables=Tunables(page_items_max=4)) as sim:
+        sim.start_clients()
+        for seconds in (2, 0.05, 2):
+            sim.run(2)
+            for name in "abc":
+                sim.call(name, "BGREWRITEAOF")
+            sim.run(seconds)
+            sim.restart(sim.leader(), power=True)
+        sim.verify()
+
+
+@pytest.mark.slow
+def test_a_sorted_set_that_changes_during_the_erasure_loses_its_removed_members() -> None:
+    rng = random.Random(1)
+    members = [rng.randbytes(16) for _ in range(3000)]
+    removed, scores = members[:1500], {member: rng.random() for member in members}
+    with Sim(nodes=1, tunables=Tunables(page_items_max=16)) as sim:
+        client = sim.client("a")
+        client.zadd("z", scores)
+        client.zrem("z", *removed)
+        sim.call("a", "BGREWRITEAOF")
+        for member in removed:
+            del scores[member]
+        while is_running(sim, "a"):
+            added, gone = {rng.randbytes(16): rng.random() for _ in range(20)}, rng.sample(sorted(scores), 20)
+            client.pipeline().zadd("z", added).zrem("z", *gone).execute()
+            scores = {member: score for member, score in (scores | added).items() if member not in gone}
+            sim.run(0.005)
+        assert sim.events("erasure_completed")
+        assert client.zrange("z", 0, -1) == sorted(scores, key=scores.__getitem__)
+        content = all_bytes(sim)
+        assert not [member for member in removed if member in content]
+
+
+@pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
+def test_an_erasure_without_room_for_a_copy_fails(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("respkv.storage.bitcask.bitcask.Bitcask.spare_bytes", 0)
+    monkeypatch.setattr("respkv.storage.rocksdb.rocksdb.RocksDB._has_room", lambda _self, _size: False)
+    with Sim(nodes=1, engine=engine) as sim:
+        sim.call("a", "MSET kept 1 deleted 2")
+        sim.call("a", "DEL deleted")
+        sim.call("a", "BGREWRITEAOF")
+        assert "no room" in sim.run_until("erasure_incomplete")["reason"]
+        sim.run(1)
+        assert sim.info("a")["aof_last_bgrewrite_status"] == "err"
+
+
+def test_values_that_were_moved_written_across_shards_or_evicted_are_erased() -> None:
+    moved, crossed, evicted = (random.Random(seed).randbytes(16) for seed in range(3))
+    with Sim(nodes=1) as sim:
+        client, keys = sim.client("a"), [f"k{number}" for number in range(20)]
+        client.mset(dict.fromkeys(keys, moved))
+        sim.operate("ADD-SHARD 1")
+        client.mset(dict.fromkeys(keys, crossed))
+        client.delete(*keys)
+        client.set("cached", evicted + bytes(100_000))
+        client.config_set("maxmemory-policy", "allkeys-random", "max-data-bytes", 10_000)
+        sim.run_until(lambda: not client.dbsize())
+        sim.call("a", "BGREWRITEAOF")
+        sim.run_until("erasure_completed")
+        assert not [value for value in (moved, crossed, evicted) if value in all_bytes(sim)]
+
+
+def test_an_erasure_fails_while_a_snapshot_is_being_received() -> None:
+    with Sim() as sim:
+        sim.replica("c").store.incoming_path.mkdir()
+        sim.call("c", "BGREWRITEAOF")
+        assert "receiving a snapshot" in sim.run_until("erasure_incomplete")["reason"]
+
+
+def test_no_fold_is_sent_while_a_node_does_not_know_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("respkv.server.erasure.erasures.FOLD_SINCE_PROTOCOL", 1000)
+    with Sim() as sim:
+        sim.call("c", "BGREWRITEAOF")
+        sim.run_until(lambda: not is_running(sim, "c"))
+        assert "finish the upgrade" in sim.events("erasure_incomplete")[0]["reason"]
+        assert sim.events("merged")
