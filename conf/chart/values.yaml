@@ -81,7 +81,8 @@ serviceMonitor:
   interval: 15s  # in s, m or h, such as 1m30s
   labels: {}  # those by which your Prometheus selects ServiceMonitors
 
-# Further options from docs/reference/options.md, such as {max-data-bytes: 4gb, maxmemory-policy: allkeys-lru}.
+# Further options from docs/reference/options.md, such as {maxmemory-policy: allkeys-lru} for a cache, whose keys and
+# values may then take a quarter of storage.size unless you set max-data-bytes.
 # Quote text that looks like a number. The chart checks only that and the names.
 # A node checks the values when it starts, and exits if one is invalid.
 options: {}

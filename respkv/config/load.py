@@ -158,9 +158,9 @@ def _from_redis_conf(
             warnings.append(ConfigWarning(sources[name], "is overridden by a flag or an environment variable"))
     if merged.get("port") == 0:
         _tls_only_ports(sources.get("port", "port"), merged)  # reports an error with its line
-    if values.get("maxmemory"):
+    if values.get("maxmemory") and merged.get("maxmemory-policy", "noeviction") == "noeviction":
         warnings.append(
-            ConfigWarning(sources["maxmemory"], "does not count values, which are on disk; see max-data-bytes")
+            ConfigWarning(sources["maxmemory"], "does not count values under the policy noeviction; see max-data-bytes")
         )
     if "cluster-port" not in overrides:
         warnings.append(

@@ -28,7 +28,7 @@ _PORTS: Final = (
 )  # fmt: skip
 _CONSECUTIVE: Final = (*_PORTS, "cluster-announce-port", "replica-announce-port", "sentinel-announce-port")
 _DIVIDED: Final = (
-    "maxmemory", "max-data-bytes", "maxmemory-clients", "read-cache-bytes", "collection-memory",
+    "maxmemory", "max-data-bytes", "auto-max-data-bytes", "maxmemory-clients", "read-cache-bytes", "collection-memory",
     "tracking-table-max-keys",
 )  # fmt: skip
 _UNSUPPORTED: Final = ("unixsocket", "log-file")
@@ -94,7 +94,7 @@ class Machine:
     def limits(self, count: int, memory_bytes: int) -> dict[str, int | str]:
         """Returns the limits of each of `count` processes, by option. `memory_bytes` is the machine's usable memory."""
         config = self.config
-        totals = {name: _value(config, name) for name in _DIVIDED}
+        totals = {name: _value(config, name) for name in _DIVIDED if _value(config, name) != "auto"}
         totals["collection-memory"] = config.collection_memory.of(memory_bytes)
         totals["maxmemory-clients"] = config.maxmemory_clients.amount
         # A limit must not be rounded down to 0, which would disable it.

@@ -67,6 +67,10 @@ def size(low: int, high: int) -> Parser:
     return parse
 
 
+def size_or_auto(value: object) -> int | str:
+    return "auto" if isinstance(value, str) and value.lower() == "auto" else int(size(0, 1 << 60)(value))
+
+
 def memory(low: int, high: int) -> Parser:
     """Returns a size parser that, like Redis, reads a value without digits, such as "" or `mb`, as 0."""
     parse = size(low, high)

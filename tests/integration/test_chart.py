@@ -240,6 +240,9 @@ class TestRendering:
     def test_maxmemory_is_unset_without_a_limit_or_with_rocksdb(self, values: Values) -> None:
         assert "RESPKV_MAXMEMORY" not in variables(pod(render(values)))
 
+    def test_the_limit_of_a_cache_follows_the_volume(self) -> None:
+        assert variables(pod(render({"storage": {"size": "8Gi"}})))["RESPKV_AUTO_MAX_DATA_BYTES"] == str(2 << 30)
+
     def test_a_node_reads_options_of_every_type(self) -> None:
         users = ["a on >pa$$word", "b on >$(DOMAIN)"]
         options = {"maxmemory": 10**10, "appendfsync": False, "merge-dead-ratio": 0.25, "user": users, "timeout": None}

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from respkv.config.tree import Option, options
-from respkv.config.values import Choice, lines, yes_no_optional
+from respkv.config.values import Choice, lines, size_or_auto, yes_no_optional
 from tests.support.cluster import ROOT, START_S
 from tests.support.deployment import BACKUP_MANIFEST, MANIFEST, TOOLS, load_yaml
 
@@ -72,7 +72,7 @@ def option_names() -> str:
 
 def _is_text(option: Option) -> bool:
     """Whether its value is free text, which YAML must not convert."""
-    has_choices = isinstance(option.parse, Choice) or option.parse is yes_no_optional
+    has_choices = isinstance(option.parse, Choice) or option.parse in (yes_no_optional, size_or_auto)
     return option.parse is lines or (isinstance(option.default, str | Path | None) and not has_choices)
 
 

@@ -59,6 +59,7 @@
     "cluster-(id|nodes|replicas|shards)" "Use nodes, founders and shards."
     "(requirepass|cluster-(alternate-)?secret)(-file)?" "Use auth.existingSecret."
     "tls-(port|cluster|cluster-port|auth-clients|(cert|key|ca-cert)-file)" "Use the values under tls."
+    "auto-max-data-bytes" "It follows storage.size. Use max-data-bytes."
     "sentinel-port" "Use sentinel.enabled." -}}
 {{- if include "respkv.maxmemory" . -}}
   {{- $_ := set $controlled "maxmemory" "Use maxmemoryPercent, or set that to 0 to allow this option." -}}

@@ -111,6 +111,8 @@ spec:
             - name: RESPKV_MAXMEMORY  # {{ $.Values.maxmemoryPercent }}% of the memory limit, so change them together; RocksDB does not support it
               value: {{ quote . }}
             {{- end }}
+            - name: RESPKV_AUTO_MAX_DATA_BYTES  # a quarter of the volume; it applies only if maxmemory-policy evicts
+              value: {{ div (include "respkv.bytes" .Values.storage.size) 4 | quote }}
             {{- if .Values.sentinel.enabled }}
             - {name: RESPKV_SENTINEL_PORT, value: "26379"}
             {{- end }}

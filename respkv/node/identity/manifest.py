@@ -75,6 +75,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         restoring: that restore is unfinished.
         epoch: that of a topology with these `members` and `placement`; above 1 once the topology has changed online.
         fenced: `respkv recover` has rebuilt the cluster without this directory, which must not start again.
+        keeps_data: the directory is exempt from the automatic limit on data (`respkv.server.limits.data_limit`). That
+            is the default because 0.9.0 omits the field.
     """
 
     format: int = FORMAT
@@ -93,6 +95,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     restoring: bool = False
     epoch: int = 1
     fenced: bool = False
+    keeps_data: bool = True
 
 
 class _Versioned(msgspec.Struct):
@@ -197,6 +200,8 @@ def inspect(directory: Path, cluster_map: ClusterMap, node: str) -> Manifest:
     blank = Manifest(node=node, members=(), placement=(), directory=new_id(), replaces=True, joined=False)
     blank = assigned(blank, cluster_map.topology, node)
     stored = read(directory)
+    if stored is None or not stored.joined:
+        blank = replace(blank, keeps_data=not is_pristine(directory))
     cluster = _check_stamps(directory, stored)
     if cluster_map.has_changed:
         found = _check_against_map(directory, cluster_map, stored, blank, cluster)

@@ -200,7 +200,7 @@ def _trim_to_data(path: Path, shard: int, journal: Journal) -> None:
 
 def _write_membership(directory: Path, pending: Pending, disk: Disk) -> None:
     """Stores the plan's cluster map, and a new manifest with no record of node starts."""
-    cluster_map, node = pending.plan.map, pending.node
+    cluster_map, node, stored = pending.plan.map, pending.node, manifest.read(directory)
     blank = Manifest(
         node=node,
         members=(),
@@ -208,6 +208,7 @@ def _write_membership(directory: Path, pending: Pending, disk: Disk) -> None:
         directory=manifest.new_id(),
         location=manifest.location_of(directory),
         replaces=True,
+        keeps_data=stored is None or stored.keeps_data,
     )
     stamps.remove_others(directory, cluster_map.cluster, node, disk)
     map_store.write(directory, StoredMap(map=cluster_map), disk)

@@ -1,9 +1,10 @@
 """Enforces `maxmemory` and `max-data-bytes` by evicting keys or refusing writes.
 
 `maxmemory` covers the keys of all replicas on this node: each key, its location on disk and its expiry
-(`respkv.keyspace.victims.keys_bytes`), and their search indexes. Values are on disk and do not count. The read cache,
-the Raft log and client buffers have their own limits. `max-data-bytes` covers the same replicas' live records, values
-included. Usage is polled ten times per second, so it can exceed a limit by the writes of one interval.
+(`respkv.keyspace.victims.keys_bytes`), and their search indexes. The read cache, the Raft log and client buffers have
+their own limits. `max-data-bytes` covers the same replicas' live records, values included, and follows `maxmemory` in a
+cache (`respkv.server.limits.data_limit`). Usage is polled ten times per second, so it can exceed a limit by the writes
+of one interval.
 
 In-memory collections (the cached elements of hashes, lists and similar types) get the part of `maxmemory` that keys do
 not use, up to `collection-memory`, shared between the shards.
@@ -42,6 +43,7 @@ from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.reply import Reply
 from respkv.server.host.memory import usable_bytes
+from respkv.server.limits.data_limit import DataExceedsLimit, DataLimit, Exemption
 from respkv.server.limits.victim_quotas import Quota, VictimQuotas, VictimScores
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.admission import Restriction
@@ -143,7 +145,7 @@ class Evictor(Service):
     total, and in the current episode (0 while usage is within the limits).
     """
 
-    messages = (ShardFull, VictimScores)
+    messages = (ShardFull, VictimScores, DataExceedsLimit)
 
     def __init__(
         self,
@@ -152,6 +154,7 @@ class Evictor(Service):
         messenger: Messenger,
         note: Callable[[str, float], None],
         clock: Clock,
+        exemption: Exemption | None = None,
     ) -> None:
         self.evicted = 0
         self._node = messenger.node
@@ -163,6 +166,7 @@ class Evictor(Service):
         self._rng = random.Random()
         self._quotas = VictimQuotas(replicas, messenger.broadcast, clock, self._rng)
         self._memory, self._data = _Limit(), _Limit()
+        self._data_limit = DataLimit(replicas, messenger, exemption or Exemption())
         self._policy, self._samples = NO_EVICTION, 5
         self._collection_bytes = 0
         self._usage: type[Recency | Frequency] | None = None
@@ -176,25 +180,38 @@ class Evictor(Service):
         self._was_over_s = 0.0
 
     def configure(self, config: Config) -> None:
-        self._memory, self._data = _Limit(config.maxmemory_bytes, EMPTY_BYTES), _Limit(config.max_data_bytes)
+        self._memory = _Limit(config.maxmemory_bytes, EMPTY_BYTES)
+        self._data_limit.configure(config)
+        self._use_data_limit()
         self._policy, self._samples = config.maxmemory_policy, config.maxmemory_samples
-        for handle in self._handles:
-            handle.value_bytes_max = config.max_data_bytes
-        if not config.max_data_bytes:
-            for replica in self._replicas:
-                replica.engine.stop_measuring_data()
         self._collection_bytes = config.collection_memory.of(usable_bytes())
         self._log_factor, self._decay_minutes = config.lfu_log_factor, config.lfu_decay_minutes or NEVER
-        is_limited = config.maxmemory_bytes or config.max_data_bytes
+        is_limited = config.maxmemory_bytes or config.auto_max_data_bytes or self._data.limit_bytes
         algorithm = self._policy.rpartition("-")[2]
         # OBJECT FREQ needs access frequencies even without a limit.
         self._usage = Frequency if algorithm == "lfu" else Recency if algorithm == "lru" and is_limited else None
         self.poll()
 
+    def _use_data_limit(self) -> None:
+        self._data = _Limit(self._data_limit.limit_bytes)
+        for handle in self._handles:
+            handle.value_bytes_max = self._data.limit_bytes
+        if not self._data.limit_bytes:
+            for replica in self._replicas:
+                replica.engine.stop_measuring_data()
+
+    @property
+    def data_limit_bytes(self) -> int:
+        return self._data.limit_bytes
+
+    @property
+    def _maxmemory_bounds_data(self) -> bool:
+        return self._data.limit_bytes == self._memory.limit_bytes and self._data_limit.is_automatic
+
     @property
     def maxmemory_used_bytes(self) -> int:
         """The usage that the last poll compared with `maxmemory`; 0 without that limit. Any thread may read it."""
-        return self._memory.used_bytes
+        return max(self._memory.used_bytes, self._data.used_bytes if self._maxmemory_bounds_data else 0)
 
     def key_bytes(self) -> int:
         return sum(keys_bytes(replica.machine.db, self._rng) for replica in self._replicas)
@@ -206,7 +223,7 @@ class Evictor(Service):
         return keys_bytes(replica.machine.db, self._rng) + replica.machine.indexes.memory_bytes
 
     def data_bytes(self) -> int:
-        """Returns the size of the live records. Without `max-data-bytes` it is an estimate, which may be too high."""
+        """Returns the size of the live records. Without a limit on it, it is an estimate, which may be too high."""
         engines: list[Statistics] = [replica.engine for replica in self._replicas]
         return sum(engine.measure_data() if self._data.limit_bytes else engine.live_bytes for engine in engines)
 
@@ -217,6 +234,9 @@ class Evictor(Service):
     def poll(self) -> None:
         """Measures usage, then evicts keys or refuses writes. Call ten times per second, and after a limit changes."""
         self._update_usage_tracking()
+        self._data_limit.poll()
+        if self._data_limit.limit_bytes != self._data.limit_bytes:
+            self._use_data_limit()
         memory, data, budget_bytes = self._memory, self._data, self._collection_bytes
         if memory.limit_bytes:
             memory.update({replica.shard.id: self._held_bytes(replica) for replica in self._replicas})
@@ -367,7 +387,8 @@ class Evictor(Service):
     def _set_full(self, full: bool) -> None:
         self.is_full = full
         own = {replica.shard.id for replica in self._replicas} if full else set()
-        restriction = _DATA_FULL if self._data.is_exceeded and not self._memory.is_exceeded else _FULL
+        is_data_full = self._data.is_exceeded and not (self._memory.is_exceeded or self._maxmemory_bounds_data)
+        restriction = _DATA_FULL if is_data_full else _FULL
         for handle in self._handles:
             handle.refuse("memory", restriction if handle.shard in own else None)
             handle.refuse("memory", restriction if handle.shard in self._announced_full else None, "leader")
@@ -391,12 +412,17 @@ class Evictor(Service):
         oldest = self._now() - 3 * ANNOUNCE_INTERVAL_S
         self._announced_full = {shard: at for shard, at in self._announced_full.items() if at >= oldest}
 
-    def receive(self, _leader: str, message: ShardFull | VictimScores) -> None:
+    def receive(self, sender: str, message: ShardFull | VictimScores | DataExceedsLimit) -> None:
         if isinstance(message, VictimScores):
             self._quotas.receive(message)
-            return
-        if message.full:
-            self._announced_full[message.shard] = self._now()
+        elif isinstance(message, DataExceedsLimit):
+            self._data_limit.receive(sender, message)
         else:
-            self._announced_full.pop(message.shard, None)
-        self._set_full(self.is_full)
+            if message.full:
+                self._announced_full[message.shard] = self._now()
+            else:
+                self._announced_full.pop(message.shard, None)
+            self._set_full(self.is_full)
+
+    def link_down(self, peer: str) -> None:
+        self._data_limit.link_down(peer)

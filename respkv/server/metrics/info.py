@@ -90,9 +90,9 @@ def clients(sources: MetricSources) -> Fields:
 def memory(sources: MetricSources) -> Fields:
     """Returns the memory section.
 
-    `used_memory` is the resident size without mapped files, whose pages the kernel can reclaim. `maxmemory` applies to
-    the memory of keys, search indexes and the cached elements of collections, which is `used_memory` minus
-    `mem_not_counted_for_evict`.
+    Programs divide `used_memory` by `maxmemory` to see how full the server is, so with that limit it is the usage that
+    counts toward it. Otherwise it is `allocator_allocated`: the resident size without mapped files, whose pages the
+    kernel can reclaim.
     """
     found, config = process_memory(), sources.config.config
     resident, used, peak = found.resident, found.used, found.peak
@@ -105,9 +105,10 @@ def memory(sources: MetricSources) -> Fields:
     overhead = min(used, sources.process.startup_bytes + log_bytes + clients_bytes + links_bytes + cursors_bytes)
     counts = [replica.machine.scripts.counts() for replica in sources.replicas]
     scripts, functions, libraries = max(counts, default=(0, 0, 0))
+    counted = sources.evictor.maxmemory_used_bytes
     return {
-        "used_memory": used,
-        "used_memory_human": human(used),
+        "used_memory": counted or used,
+        "used_memory_human": human(counted or used),
         "used_memory_rss": resident,
         "used_memory_rss_human": human(resident),
         "used_memory_peak": peak,
@@ -144,7 +145,7 @@ def memory(sources: MetricSources) -> Fields:
         "maxmemory_human": human(config.maxmemory_bytes),
         "maxmemory_policy": config.maxmemory_policy,
         "used_data_bytes": sources.evictor.data_bytes(),
-        "max_data_bytes": config.max_data_bytes,
+        "max_data_bytes": sources.evictor.data_limit_bytes,
         "allocator_frag_ratio": f"{resident / max(1, used):.2f}",
         "allocator_frag_bytes": found.mapped,
         "allocator_rss_ratio": "1.00",
@@ -153,7 +154,7 @@ def memory(sources: MetricSources) -> Fields:
         "rss_overhead_bytes": 0,
         "mem_fragmentation_ratio": f"{resident / max(1, used):.2f}",
         "mem_fragmentation_bytes": found.mapped,
-        "mem_not_counted_for_evict": max(0, used - keys_bytes - collection_bytes - index_bytes),
+        "mem_not_counted_for_evict": 0 if counted else max(0, used - keys_bytes - collection_bytes - index_bytes),
         "mem_replication_backlog": log_bytes,
         "mem_total_replication_buffers": log_bytes,
         "mem_clients_slaves": 0,

@@ -21,7 +21,7 @@ def register_resource_metrics(metrics: Metrics, sources: MetricSources) -> None:
     )
     metrics.register(
         "maxmemory_used_bytes",
-        "Memory of keys and search indexes, as last compared with maxmemory; 0 without that limit.",
+        "The usage that was last compared with maxmemory; 0 without that limit.",
         lambda: sources.evictor.maxmemory_used_bytes,
     )
     metrics.register(

@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from msgspec.structs import replace
 
+from respkv.fileio.disk import Disk
+from respkv.node.identity import manifest
 from tests.sim.cluster import Sim
 from tests.support.wire import Wire
 
 VALUE = bytes(10_000)
 LIMIT = 1_000_000
+CACHE = {"maxmemory_bytes": LIMIT, "maxmemory_policy": "allkeys-lru"}
 
 
 @pytest.fixture
@@ -84,3 +88,82 @@ def test_the_pages_of_an_evicted_collection_are_freed(sim: Sim, wire: Wire) -> N
     wire(f"CONFIG SET max-data-bytes {LIMIT} maxmemory-policy allkeys-random")
     sim.run_until(lambda: used_bytes(sim) < len(VALUE))
     sim.run_until(lambda: wire("SET a 1") == b"OK")  # admission control follows at the next poll
+
+
+# --- the automatic limit
+
+
+@pytest.mark.parametrize(
+    ("options", "limit_bytes"),
+    [
+        ("maxmemory 1m maxmemory-policy allkeys-lru", LIMIT),
+        ("maxmemory 1g maxmemory-policy allkeys-lfu auto-max-data-bytes 1m", LIMIT),
+        ("maxmemory 100k maxmemory-policy allkeys-lru max-data-bytes 1m", LIMIT),
+        ("maxmemory 1m maxmemory-policy allkeys-lru max-data-bytes 0", 0),
+        ("maxmemory 1m auto-max-data-bytes 1m", 0),
+    ],
+)
+def test_a_policy_that_evicts_bounds_the_values(sim: Sim, wire: Wire, options: str, limit_bytes: int) -> None:
+    fill(wire, range(150))
+    assert wire(f"CONFIG SET {options}") == b"OK"
+    sim.run(1)
+    assert sim.info("a", "memory")["max_data_bytes"] == str(limit_bytes)
+    assert wire("DBSIZE") == (99 if limit_bytes else 150)
+
+
+def test_used_memory_is_what_counts_toward_maxmemory(sim: Sim, wire: Wire) -> None:
+    def share() -> float:
+        sim.run(0.5)
+        return int(sim.info("a", "memory")["used_memory"]) / LIMIT
+
+    wire(f"CONFIG SET maxmemory {LIMIT}")
+    fill(wire, range(110))
+    assert share() < 0.01
+    wire("CONFIG SET maxmemory-policy volatile-lru")
+    assert share() == pytest.approx(1.1, rel=0.01)
+    assert str(wire("SET a 1")) == "OOM command not allowed when used memory > 'maxmemory'."
+    wire("FLUSHALL")
+    assert share() < 0.01
+
+
+def upgrade_to_cache(sim: Sim) -> None:
+    """Restarts the nodes with a limit, and with the manifests of a release without the automatic one."""
+    for name in sim.running:
+        directory = sim[name].core.config.dir
+        sim.kill(name)
+        stored = manifest.read(directory)
+        assert stored is not None
+        manifest.write(directory, replace(stored, keeps_data=True), Disk())
+        sim[name].options |= CACHE
+        sim.rejoin(name)
+
+
+@pytest.mark.slow
+def test_an_upgrade_evicts_nothing_until_the_data_has_fit(sim: Sim) -> None:
+    fill(sim.connect("a"), range(150))
+    upgrade_to_cache(sim)
+    sim.run(2)
+    assert sim.events("unsafe_configuration", option="max-data-bytes")
+    sim.kill("a")
+    sim.rejoin("a")
+    wire = sim.connect("a")
+    fill(wire, range(150, 160))
+    sim.run(2)
+    assert wire("DBSIZE") == 160
+    wire("CONFIG SET maxmemory 2m")
+    sim.run(1)
+    fill(wire, range(160, 260))
+    sim.run_until(lambda: used_bytes(sim) <= 2 * LIMIT)
+
+
+@pytest.mark.slow
+def test_a_node_that_joins_after_the_upgrade_evicts_nothing_either() -> None:
+    with Sim(nodes=3) as sim:
+        fill(sim.connect("a"), range(150))
+        upgrade_to_cache(sim)
+        assert sim.join(**CACHE) == "d"
+        sim.operate("MOVE 0 a d")
+        sim.transfer(0, "d")
+        sim.run(2)
+        assert sim.call("d", "DBSIZE") == 150
+        assert sim["d"].core.vetting.manifest.keeps_data

@@ -263,6 +263,7 @@ SETTABLE = {
     "tls-auth-clients", "tls-auth-clients-user",
     "tls-protocols", "tls-ciphers", "cluster-follow-clients", "busy-reply-threshold",
     "lua-time-limit", "snapshot-bytes-per-second", "verify-interval-s", "max-data-bytes", "tls-cluster",
+    "auto-max-data-bytes",
     "ordered-pipelines",
     "redis-version",
 }  # fmt: skip
