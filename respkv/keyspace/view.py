@@ -107,6 +107,19 @@ class ReadView:
         """The log index of the last entry whose writes are visible, whether or not it is applied."""
         return self._engine.applied + len(self._in_flight.entries)
 
+    @property
+    def has_read_in_flight(self) -> bool:
+        """Whether the replies of the last write transaction depend on the entries that it ran ahead of."""
+        return self._in_flight.is_read
+
+    @property
+    def read_index(self) -> int:
+        """Works like `seen_index`, but counts the entries in flight only if the replies wait for their commit."""
+        return self.seen_index if self._in_flight.is_read else self._engine.applied
+
+    def depend_on_in_flight(self) -> None:
+        self._in_flight.is_read = True
+
     # --- keys of any type
 
     def _find(self, key: bytes) -> Found | None:

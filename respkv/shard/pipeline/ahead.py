@@ -1,7 +1,7 @@
 """Decides whether the leader's next execution may run ahead of the entries in flight (`respkv.keyspace.ahead`).
 
 Entries commit in log order, so the replies of such an execution are safe once its own entry has committed. If it needs
-no entry, its batches join the last proposal and share that entry's outcome.
+no entry, it waits for those in flight only if it has read what they wrote (`respkv.shard.pipeline.unlogged`).
 """
 
 from __future__ import annotations
@@ -43,6 +43,12 @@ class EntriesInFlight:
         if group.commit != group.applied or group.applied < self._blocked_through or not self._are_whole_log:
             return False
         return not any(each.is_overdue or _must_be_applied_first(each) for each in self._inflight.proposals.values())
+
+    @property
+    def have_served_clients(self) -> bool:
+        """Whether one has served a blocked client. An execution sees that in the wait queues, without reading a key."""
+        results = (proposal.result for proposal in self._inflight.proposals.values())
+        return any(result is not None and (result.served or result.served_readers) for result in results)
 
     def block_executions(self) -> None:
         """Makes the next execution wait until the present entries are applied."""

@@ -20,20 +20,19 @@ def prepare(sim):
 
 
 @pytest.mark.parametrize(
-    ("command", "shards", "state", "defers", "is_slow", "reply"),
+    ("command", "shards", "state", "is_slow", "reply"),
     [
-        (["EVAL", LOOP, 1, "key"], 1, State.AWAITS_SLICE, True, True, None),
-        (["EVAL", LOOP + GET_UNDECLARED, 1, "key"], 1, State.AWAITS_DISK, True, True, b"value"),
-        ("MSET a 1 b 1 c 1 d 1 e 1 f 1", 2, State.AWAITS_SHARD, True, False, b"OK"),
-        ("RPOP jobs", 1, State.CONFIRMING, False, False, None),
+        (["EVAL", LOOP, 1, "key"], 1, State.AWAITS_SLICE, True, None),
+        (["EVAL", LOOP + GET_UNDECLARED, 1, "key"], 1, State.AWAITS_DISK, True, b"value"),
+        ("MSET a 1 b 1 c 1 d 1 e 1 f 1", 2, State.AWAITS_SHARD, False, b"OK"),
     ],
 )
-def test_an_execution_is_suspended_in_the_state_of_its_reason(command, shards, state, defers, is_slow, reply):
+def test_an_execution_is_suspended_in_the_state_of_its_reason(command, shards, state, is_slow, reply):
     with Sim(shards=shards, read_mode="readindex", engine="bitcask") as sim:
         execution = prepare(sim)
         wire = sim.send("a", command)
         sim.run_until(lambda: execution.state is state)
-        assert (execution.is_suspended, execution.defers_raft_changes, execution.is_slow) == (True, defers, is_slow)
+        assert (execution.is_suspended, execution.defers_raft_changes, execution.is_slow) == (True, True, is_slow)
         assert wire.reply() == reply
         assert execution.state is State.IDLE
         assert not any([execution.is_suspended, execution.defers_raft_changes, execution.is_slow, execution.batches])

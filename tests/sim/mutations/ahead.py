@@ -52,7 +52,8 @@ def oldest_entry_missed(replace: Replace) -> None:
 def _answer_at_once(proposer: Proposer, batches: list[Any]) -> None:
     proposal = proposer._inflight.proposals[proposer._group.log.last_index]
     proposal.batches = [batch for batch in proposal.batches if batch not in batches]
-    proposer.unlogged = batches
+    proposer._inflight.unlogged += batches
+    proposer.unlogged._held.update(dict.fromkeys(batches, (None, 0)))
 
 
 @mutation("a write that has run ahead is answered before the entries that it saw", kinds=("counter",), **_FAILOVERS)
@@ -66,11 +67,7 @@ def answered_before_earlier_entries(replace: Replace) -> None:
 
 @mutation("a write that changes nothing is answered before the entries that it saw", seed=2, kinds=("string",), **_BUSY)
 def unlogged_before_earlier_entries(replace: Replace) -> None:
-    @wrap(replace, Proposer, "_skip_entry")
-    def skip_entry(original: Any, self: Proposer, machine: Machine, batches: list, *rest: Any) -> bool:
-        if (is_skipped := original(self, machine, batches, *rest)) and self._inflight.proposals:
-            _answer_at_once(self, batches)
-        return is_skipped
+    replace(ReadView, "has_read_in_flight", False)
 
 
 @mutation("the entries in flight stay visible after a lost leadership", kinds=("counter",), **_FAILOVERS | {"keys": 4})

@@ -23,6 +23,7 @@ from respkv.shard.cross_shard.participant import Participant, Phase
 from respkv.shard.cross_shard.round import Round
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
 from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.pipeline.unlogged import UnloggedBatches
 from respkv.shard.protocol import operations
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, OUTCOME_OP, VALIDATE_OP
 from respkv.shard.state import locks, recent_writes, wait_queues
@@ -299,11 +300,7 @@ def follow_up_without_run(replace: Replace) -> None:
 
 @mutation("a participant ends a read-only round without confirming its leadership")
 def read_round_without_confirmation(replace: Replace) -> None:
-    @wrap(replace, Participant, "_end_read")
-    def end_read(original: Any, self: Participant, *args: Any) -> None:
-        self._role.execution.confirm_leadership = lambda: None
-        original(self, *args)
-        del self._role.execution.confirm_leadership
+    replace(UnloggedBatches, "when_confirmed", lambda _self, respond: respond(True))
 
 
 @mutation("a participant leaves a read-only round before the others are held")

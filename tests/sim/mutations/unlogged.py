@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from respkv.shard.pipeline.execution import Execution
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, InFlightBatches
-from respkv.shard.pipeline.unlogged import UnloggedReplies
+from respkv.shard.pipeline.unlogged import UnloggedBatches, UnloggedReplies
 from respkv.shard.state import machine
 from tests.sim.mutations.planting import Replace, mutation, wrap
 
 
 @mutation("a batch that changes nothing is answered without a lease or a confirmation")
 def unlogged_without_confirmation(replace: Replace) -> None:
-    replace(Execution, "confirm_leadership", lambda *_: None)
+    replace(UnloggedBatches, "_confirms_leader", lambda *_: True)
 
 
 @mutation("a batch that has seen a key expire gets no entry")
