@@ -24,8 +24,8 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.raft.timing import NEVER
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import BUSY
-from respkv.server.clients.held_replies import HeldReplies
 from respkv.server.clients.reply_queue import ENTRIES_MAX
+from respkv.server.clients.unconfirmed import UnconfirmedReplies
 from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.route import REPLY_BYTES_MAX, BatchedRoute
 from respkv.server.metrics.stats import Stats
@@ -42,7 +42,7 @@ class HeldReads:
         self._route = route
         self._router = route.router
         self._stats = stats
-        self._newest: dict[ShardHandle, tuple[float, HeldReplies]] = {}  # with its ticket
+        self._newest: dict[ShardHandle, tuple[float, UnconfirmedReplies]] = {}  # with its ticket
 
     def is_needed(self, now: float) -> bool:
         """Whether this node leads a shard that could answer reads now, but for its lack of a lease."""
@@ -89,7 +89,7 @@ class HeldReads:
             if command is None or not command.spec.is_readonly or command.may_block:
                 return None
         if queue := connection.reply_queue:
-            held = [entry.of[connection] for entry in queue if type(entry) is HeldReplies]
+            held = [entry.of[connection] for entry in queue if type(entry) is UnconfirmedReplies]
             if len(held) < len(queue):
                 return None
             if _is_full(held):
@@ -124,21 +124,21 @@ class HeldReads:
             shards[handle] = None
         return shards
 
-    def _entry_for(self, shards: Sequence[ShardHandle], connection: Connection | None) -> HeldReplies:
+    def _entry_for(self, shards: Sequence[ShardHandle], connection: Connection | None) -> UnconfirmedReplies:
         """Returns the entry for reads that have just used `shards`. It does not have replies of `connection` yet."""
         first = shards[0]
         if len(shards) == 1 and first in self._newest:
             ticket, entry = self._newest[first]
             if ticket == first.leadership.ticket and connection not in entry.of:
                 return entry
-        entry = HeldReplies(len(shards))
+        entry = UnconfirmedReplies(len(shards))
         if len(shards) == 1:
             self._newest[first] = first.leadership.ticket, entry
         for handle in shards:
             handle.reads.confirmations.request(partial(self._on_outcome, handle, entry))
         return entry
 
-    def _on_outcome(self, handle: ShardHandle, entry: HeldReplies, is_confirmed: bool) -> None:
+    def _on_outcome(self, handle: ShardHandle, entry: UnconfirmedReplies, is_confirmed: bool) -> None:
         if handle in self._newest and self._newest[handle][1] is entry:
             del self._newest[handle]
         if is_confirmed:
@@ -156,7 +156,7 @@ class HeldReads:
         commands: list[list[bytes]] = []
         queue, counts = connection.reply_queue, self._stats.batched
         for entry in list(queue):
-            if type(entry) is HeldReplies and (commands or entry.pending):
+            if type(entry) is UnconfirmedReplies and (commands or entry.pending):
                 commands += entry.of.pop(connection)[1]
                 queue.remove(entry)
                 connection.has_withdrawn_reads = True

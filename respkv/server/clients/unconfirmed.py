@@ -9,7 +9,7 @@ from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import QueuedReplies
 
 
-class HeldReplies(QueuedReplies):
+class UnconfirmedReplies(QueuedReplies):
     """The encoded replies of one or more clients. `pending` counts the shards whose leadership is not confirmed yet.
 
     It is in the reply queue of each client, where only others of its kind are ahead of it.
@@ -46,6 +46,6 @@ class HeldReplies(QueuedReplies):
                 connection.writer.schedule_flush(connection)
 
 
-def has_held_replies(connection: Connection) -> bool:
+def has_held_reads(connection: Connection) -> bool:
     queue = connection.reply_queue
-    return bool(queue) and type(queue[0]) is HeldReplies
+    return bool(queue) and type(queue[0]) is UnconfirmedReplies
