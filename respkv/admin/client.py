@@ -215,6 +215,7 @@ class Client:
     _prefix: tuple[str, ...] = ()  # the words before each command
 
     def __init__(self, address: Address, timeout_s: float = 2.0) -> None:
+        self.address = address
         self._reader = hiredis.Reader()
         self._failure = ""
         if address.relay_to:
@@ -301,6 +302,13 @@ class Client:
         if not isinstance(reply, bytes):
             raise ClientError(f"unexpected reply to {args[0]!r}: {reply!r}")
         return reply.decode(errors="replace")
+
+    def abort(self) -> None:
+        """Makes the current and all later calls fail. Another thread may call it."""
+        with suppress(OSError):
+            socket.socket.shutdown(
+                self._socket, socket.SHUT_RDWR
+            )  # the method of a TLS socket would drop the encryption
 
     def close(self) -> None:
         self._socket.close()

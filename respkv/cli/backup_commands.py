@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 from cyclopts import App, Parameter
 
 from respkv import suggestions
-from respkv.cli.connection import DEFAULT_URL, LIST_HELP, NO_TLS, TlsFlags, Url
+from respkv.cli.connection import DEFAULT_URL, LIST_HELP, NO_SENTINEL, NO_TLS, SentinelFlags, TlsFlags, Url
 from respkv.cli.credentials import AUTH_VARIABLE
 from respkv.cli.output import refuse, resolve_path_argument
 
@@ -221,12 +221,13 @@ def restore(
     replace: Annotated[bool, Parameter(help="Overwrite existing keys, or an existing file.")] = False,
     functions: Annotated[bool | None, Parameter(negative="--no-functions", help=_FUNCTIONS)] = None,
     users: Annotated[bool, Parameter(help="Include the ACL users and their password hashes.")] = False,
-    follow: Annotated[bool, Parameter(help="Keep the target of --url current.")] = False,
+    follow: Annotated[bool, Parameter(help="Keep the target current. --url may name its Sentinels.")] = False,
     resync: Annotated[bool, Parameter(help="With --follow, first copy everything again, in place.")] = False,
     metrics_port: Annotated[int | None, Parameter(help="With --follow, serve Prometheus metrics on this port.")] = None,
     metrics_bind: Annotated[str, Parameter(help="The address of --metrics-port.")] = "127.0.0.1",
     log_format: LogFormat = "console",
     tls: TlsFlags = NO_TLS,
+    sentinel: SentinelFlags = NO_SENTINEL,
 ) -> int:
     from respkv.cli import restore
 
@@ -243,6 +244,8 @@ def restore(
         return refuse(f"{'--keep-existing needs' if keep_existing else 'the TLS options need'} --url")
     if not follow and (resync or metrics_port is not None or log_format != "console"):
         return refuse("--resync, --metrics-port and --log-format need --follow")
+    if not follow and sentinel != NO_SENTINEL:
+        return refuse("the Sentinel options need --follow")
     if follow and (url is None or at is not None or before_flush or keep_existing or replace or users):
         return refuse(
             "--follow needs --url, and takes none of --at, --before-flush, --keep-existing, --replace and --users"
@@ -259,7 +262,9 @@ def restore(
     if url is not None and follow:
         from respkv.cli import standby
 
-        return standby.run(request, tls.urls(url), metrics_bind, metrics_port, log_format, resyncs=resync)
+        return standby.run(
+            request, tls.urls(url), metrics_bind, metrics_port, log_format, resyncs=resync, sentinel=sentinel.options()
+        )
     if url is not None:
         return restore.run_to_cluster(request, tls.url(url), replaces=replace, keeps_existing=keep_existing)
     return restore.run_to_file(request, resolve_path_argument("--to", to or ""), replaces=replace)

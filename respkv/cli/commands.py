@@ -16,9 +16,9 @@ from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, Nam
 from respkv.address import HostPort
 from respkv.admin.client import ClientError
 from respkv.admin.tls import move_to_environment
-from respkv.cli import backup_commands, change_commands, node_commands
-from respkv.cli.connection import DEFAULT_URL, LIST_HELP, NO_SOURCE_TLS, NO_TLS, TLS_HELP, SourceTlsFlags, TlsFlags, Url
-from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted, with_login_hint
+from respkv.cli import backup_commands, change_commands, node_commands, transfer_commands
+from respkv.cli.connection import DEFAULT_URL, LIST_HELP, NO_TLS, TLS_HELP, TlsFlags, Url
+from respkv.cli.credentials import AUTH_VARIABLE, redacted, with_login_hint
 from respkv.cli.output import print_error, refuse, resolve_path_argument
 from respkv.cli.server import known_flags
 from respkv.cli.urls import split_list
@@ -262,52 +262,6 @@ For example:
     respkv keyslot '{user:1000}.cart' --url localhost:7001
 """
 
-IMPORT = """Imports all data from an RDB file or an append-only file, which may be gzipped,
-or from a running Redis, Valkey or Redis Cluster.
-
-For example:
-
-    respkv import dump.rdb
-    respkv import /var/lib/redis/appendonlydir
-    redis-cli -h 10.0.0.1 --rdb - | respkv import -
-    respkv import redis://10.0.0.1:6379 --url localhost:7001
-    respkv import valkey://10.0.0.1:6379/3      only database 3
-
-From a running server it copies a snapshot and then follows new writes, as a
-replica would. To migrate without loss, stop writing to the old server, press
-Ctrl-C, and then point clients at the new one. A server that refuses PSYNC needs
---once, and must get no writes while it is copied with SCAN and DUMP.
-
-An existing key stops the import, unless --keep-existing or --replace is given.
-After an interruption, run it again: with one of these for a file, or with an
-emptied target for a running server, which may have deleted keys meanwhile.
-"""
-
-EXPORT = """Writes all keys and functions to an RDB file, as a backup or for redis-server.
-
-For example:
-
-    respkv export backup.rdb --url localhost:7001
-    respkv import backup.rdb --url localhost:9001     into another cluster
-
-    respkv export backup.rdb.gz --replace             compressed, repeatable
-    respkv import backup.rdb.gz
-
-The export is a point-in-time copy of all shards, taken while they keep serving.
-The file appears, or is replaced, only when the export is complete.
-ACL users are included only with --users.
-"""
-
-COMPARE = """Compares all keys of two servers, and prints those that differ.
-
-For example:
-
-    respkv compare redis://10.0.0.1:6379 --url localhost:7001
-
-It also compares function libraries, search indexes and their aliases. The exit
-status is 0 if it has compared everything and found no difference, otherwise 1.
-"""
-
 EXAMPLE = """Prints a configuration or deployment file.
 
 For example:
@@ -331,7 +285,6 @@ NAME is one of:
 
 _SERVER_FLAGS = ("--port", "-p", "--host", "--hostname", "--tls", "-u", "--uri")
 _PASSWORD = f"The password can be given in {AUTH_VARIABLE}."
-_SOURCE_PASSWORD = f"The password can be given in {SOURCE_AUTH_VARIABLE}."
 
 app = App(
     name="respkv", version=f"respkv {__version__}", version_flags=["--version"], help=ABOUT, help_format="plaintext"
@@ -638,75 +591,6 @@ def _example(name: Annotated[str, Parameter(name="NAME", help="The file to print
     return example.run(name)
 
 
-_SOURCE = (
-    "An RDB file, an append-only file or directory, - for standard input, or "
-    f"redis://[[user]:password@]host:port[/database]. {LIST_HELP} {_SOURCE_PASSWORD} [default: standard input]"
-)
-_OTHER_SERVER = f"The other server: redis://host:port[/database]. {LIST_HELP} {_SOURCE_PASSWORD}"
-_SKIP = "Omit unsupported keys and search indexes, databases that the target lacks, and later writes to them."
-_PARTIAL_SOURCE = "Import a source that cannot be read completely, such as a truncated append-only file."
-_WITHOUT_CUT = "Export the shards at different points in time if the cluster cannot do it at one."
-_FILE = "The file to write; it must not exist. A name that ends in .gz selects gzip. [default: standard output]"
-
-
-@app.command(name="import", help=IMPORT)
-def _import(
-    source: Annotated[str, Parameter(name="SOURCE", help=_SOURCE, show_default=False)] = "",
-    /,
-    *,
-    url: Url = DEFAULT_URL,
-    replace: Annotated[bool, Parameter(help="Overwrite existing keys.")] = False,
-    keep_existing: Annotated[bool, Parameter(help="Add only keys that do not exist.")] = False,
-    once: Annotated[bool, Parameter(help="Copy a snapshot without following new writes.")] = False,
-    skip_unsupported: Annotated[bool, Parameter(help=_SKIP)] = False,
-    allow_incomplete: Annotated[bool, Parameter(help=_PARTIAL_SOURCE)] = False,
-    users: Annotated[bool, Parameter(help="Also restore the ACL users of a backup.")] = False,
-    tls: TlsFlags = NO_TLS,
-    source_tls: SourceTlsFlags = NO_SOURCE_TLS,
-) -> int:
-    from respkv.cli import transfer
-    from respkv.tunables import Tunables
-
-    source_url, url = source_tls.urls(source if transfer.is_address(source) else "", url, tls)
-    source = source_url or source
-    return transfer.run_import(
-        source, url, replaces=replace, keeps_existing=keep_existing, once=once, skips_unsupported=skip_unsupported,
-        allows_incomplete=allow_incomplete, with_users=users, tunables=Tunables.from_environment(),
-    )  # fmt: skip
-
-
-@app.command(name="export", help=EXPORT)
-def _export(
-    file: Annotated[str, Parameter(name="FILE", help=_FILE, show_default=False)] = "",
-    /,
-    *,
-    url: Url = DEFAULT_URL,
-    users: Annotated[bool, Parameter(help="Include the ACL users and their password hashes.")] = False,
-    replace: Annotated[bool, Parameter(help="Replace FILE if the export succeeds.")] = False,
-    allow_incomplete: Annotated[bool, Parameter(help=_WITHOUT_CUT)] = False,
-    tls: TlsFlags = NO_TLS,
-) -> int:
-    from respkv.cli import transfer
-
-    url = tls.url(url)
-    if file:
-        path = resolve_path_argument("FILE", file)
-        return transfer.run_export(path, url, with_users=users, replaces=replace, allows_incomplete=allow_incomplete)
-    if replace:
-        return refuse("--replace needs FILE")
-    return transfer.run_export_to_stream(url, with_users=users, allows_incomplete=allow_incomplete)
-
-
-@app.command(name="compare", help=COMPARE)
-def _compare(
-    source: Annotated[str, Parameter(name="SOURCE", help=_OTHER_SERVER)],
-    /,
-    *,
-    url: Url = DEFAULT_URL,
-    allow_incomplete: Annotated[bool, Parameter(help="Ignore definitions that a server does not reveal.")] = False,
-    tls: TlsFlags = NO_TLS,
-    source_tls: SourceTlsFlags = NO_SOURCE_TLS,
-) -> int:
-    from respkv.cli import transfer
-
-    return transfer.run_compare(*source_tls.urls(source, url, tls), allows_incomplete=allow_incomplete)
+app.command(transfer_commands.import_, name="import", help=transfer_commands.IMPORT)
+app.command(transfer_commands.export, name="export", help=transfer_commands.EXPORT)
+app.command(transfer_commands.compare, name="compare", help=transfer_commands.COMPARE)

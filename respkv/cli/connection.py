@@ -12,11 +12,13 @@ from cyclopts import Group, Parameter
 from respkv import suggestions
 from respkv.admin.client import Address, uses_tls
 from respkv.admin.probe import first_answering
+from respkv.admin.sentinels import SENTINEL_AUTH_VARIABLE, SentinelOptions
 from respkv.admin.tls import FLAGS, VARIABLE_PREFIX, TlsOptionError, TlsOptions, move_to_environment
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, with_password
 from respkv.cli.output import print_error, resolve_path_argument
 from respkv.cli.urls import split_database, split_list
 from respkv.config import ConfigError, parsing
+from respkv.config.secret_file import password_from_environment
 
 DEFAULT_URL: Final = "redis://127.0.0.1:6379"
 URL_FROM_ENVIRONMENT: Final = Parameter(env_var=suggestions.URL_VARIABLE, show_env_var=False)
@@ -57,7 +59,10 @@ class TlsFlags:
 
         Raises ConfigError and ClientError.
         """
-        urls = self.urls(text)
+        return self.select(text, self.urls(text))
+
+    def select(self, text: str, urls: Sequence[str]) -> str:
+        """Works like `url`, given the complete `urls` of the nodes in `text`."""
         index = _select(urls, _name_of(text, "--url"))
         suggestions.use_server(_split(text, "--url")[index], asdict(self))
         return urls[index]
@@ -94,31 +99,45 @@ class SourceTlsFlags:
     source_sni: Annotated[str | None, Parameter(help="Name to expect. [default: --sni, unless --url has TLS]")] = None
 
     def urls(self, source: str, url: str, common: TlsFlags) -> tuple[str, str]:
-        """Returns the URLs of the source and the target, as `TlsFlags.url` does.
+        """Returns the URL lists of the source and the target, with their passwords and TLS options.
 
-        `source` is empty if the source is a file.
+        `source` is empty if the source is a file. Raises ConfigError.
         """
         sources, targets = _split(source, "SOURCE") if source else [], _split(url, "--url")
         _require_tls(asdict(self), sources, "SOURCE")
         _require_tls(asdict(common), [*sources, *targets], "--url or SOURCE")
         shared = common.options()
-        urls = [_with_tls(with_password(each), shared, "--", VARIABLE_PREFIX) for each in targets]
-        index = _select(urls, _name_of(url, "--url"))
-        suggestions.use_server(targets[index], asdict(common))
-        target = urls[index]
+        target = ",".join(_with_tls(with_password(each), shared, "--", VARIABLE_PREFIX) for each in targets)
+        suggestions.use_server(targets[0], asdict(common))
         own = _options(asdict(self), "--source-", _SOURCE_PREFIX)
         if not source:
             return "", target
         options = own.with_defaults(replace(shared, sni="") if uses_tls(target) else shared)
         prefixes = ("--", VARIABLE_PREFIX) if own == TlsOptions() else ("--source-", _SOURCE_PREFIX)
         urls = [_with_tls(with_password(each, SOURCE_AUTH_VARIABLE), options, *prefixes) for each in sources]
-        index = _select(urls, "SOURCE")
         flags = {name.replace("_", "-"): value for name, value in asdict(self).items()}
-        suggestions.use_argument("SOURCE", sources[index], flags)
-        return urls[index], target
+        suggestions.use_argument("SOURCE", sources[0], flags)
+        return ",".join(urls), target
+
+
+@Parameter(
+    name="*", group=Group(f"Sentinel options; the password can be given in {SENTINEL_AUTH_VARIABLE}", sort_key=4)
+)
+@dataclass(frozen=True, kw_only=True)
+class SentinelFlags:
+    """The flags of the commands whose URLs may name Sentinels."""
+
+    sentinel_master: Annotated[str | None, Parameter(help="The master's name, if they monitor several.")] = None
+    sentinel_user: Annotated[str | None, Parameter(help="The user at the Sentinels.")] = None
+
+    def options(self) -> SentinelOptions:
+        """Raises ConfigError."""
+        password = password_from_environment(SENTINEL_AUTH_VARIABLE)
+        return SentinelOptions(self.sentinel_master or "", self.sentinel_user or "", password)
 
 
 NO_TLS: Final = TlsFlags()
+NO_SENTINEL: Final = SentinelFlags()
 NO_SOURCE_TLS: Final = SourceTlsFlags()
 
 

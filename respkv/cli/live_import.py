@@ -6,10 +6,12 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from threading import Event
 from typing import Final
 
 from respkv.admin.client import Address, ClientError, is_transient
+from respkv.admin.master import ReplicationState
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Replication
 from respkv.admin.transfer.source import CannotContinue, check_masters
@@ -68,6 +70,7 @@ def follow(
 
 def finish(following: Following, replications: list[Replication], masters: dict[str, Address]) -> None:
     """Replays on the target every write that the source has executed so far."""
+    check_masters(masters)
     _catch_up(following, replications)
     if len(replications) > 1:
         # A key that one master deleted before its final offset may have arrived at another after that one's.
@@ -77,17 +80,28 @@ def finish(following: Following, replications: list[Replication], masters: dict[
 
 
 def _catch_up(following: Following, replications: list[Replication]) -> None:
-    ends = [replication.source_offset() for replication in replications]
+    ends: dict[Replication, ReplicationState] = {}
+    ids: list[bytes] = []
     copied_at = time.monotonic()
-    while following.stale_count or any(
-        each.consumed_offset < end for each, end in zip(replications, ends, strict=True)
-    ):
-        if not following.advance():
+    while True:
+        if ids != (current := [each.id for each in replications]):  # a failover may have discarded the old ends
+            ids, ends = current, {each: each.master.waiting(partial(_final_state, each)) for each in replications}
+        is_busy = following.advance()
+        if not following.stale_count and all(
+            each.consumed_offset >= end.offset and each.is_reading(end.id) for each, end in ends.items()
+        ):
+            return
+        if not is_busy:
             time.sleep(_IDLE_S)
         if not (problem := following.copy_error or _objection(replications)):
             copied_at = time.monotonic()
         elif time.monotonic() - copied_at > _COPY_TIMEOUT_S:
             raise CannotContinue(problem)
+
+
+def _final_state(replication: Replication) -> ReplicationState:
+    replication.master.find()
+    return replication.source_state()
 
 
 def _objection(replications: list[Replication]) -> str:
@@ -103,13 +117,18 @@ def _describe_lag(following: Following, replications: list[Replication], masters
     """Describes how far the target is behind. Raises ClientError if the source has a master that is not followed."""
     try:
         check_masters(masters)
-        missing = sum(max(0, each.source_offset() - each.consumed_offset) for each in replications)
+        if problem := next((each.master.problem for each in replications if each.master.problem), ""):
+            return printable(problem)
+        states = {each: each.source_state() for each in replications}
     except ClientError as error:
         if not is_transient(error):
             raise
         return printable(error)
     if following.stale_count:
         return f"{counted(following.stale_count, 'key')} missing: {following.copy_error}"
+    missing = sum(max(0, state.offset - each.consumed_offset) for each, state in states.items())
     if objection := _objection(replications):
         return f"paused with {human_bytes(missing)} missing: {objection}"
+    if not all(each.is_reading(state.id) for each, state in states.items()):
+        return "resuming after a failover or restart of the source"
     return f"{human_bytes(missing)} missing" if missing else "nothing is missing"

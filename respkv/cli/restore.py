@@ -139,7 +139,7 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
             say(f"{counted(contents.expired_count, 'key')} left out, having expired since that point")
         if contents.users:  # last, because they may change the credentials of --url
             with records.keeping_on_failure(own):
-                count = restore_users(contents.users, address, keeps_existing=keeps_existing)
+                count = restore_users(contents.users, address, keeps_existing=keeps_existing, warn=warn)
             say(f"{counted(count, 'user')} restored")
     except FAILURES as error:
         return failed_with_periods(error)

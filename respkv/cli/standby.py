@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import cycle
 
 from respkv import log
@@ -11,8 +11,10 @@ from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import Archive
 from respkv.admin.backup.target import check_empty, check_standby
 from respkv.admin.client import Address, ClientError
+from respkv.admin.master import Master
 from respkv.admin.overview import NodeStatus, gather, query_node
-from respkv.admin.probe import first_answering
+from respkv.admin.sentinels import NO_OPTIONS, SentinelOptions
+from respkv.admin.standby.connection import Displaced
 from respkv.admin.standby.follower import ArchiveFollower
 from respkv.admin.standby.position import StandbyError
 from respkv.admin.transfer.pipeline import Pipeline
@@ -51,6 +53,50 @@ class _Nodes:
         return next((nodes for nodes in map(gather, self._members) if not nodes[0].error), [])
 
 
+class _RedisMaster:
+    """A standby that is the current master of Sentinels, or of several Redis servers.
+
+    Attributes:
+        used: the servers that have been connected to.
+    """
+
+    def __init__(self, master: Master) -> None:
+        self.used: list[Address] = []
+        self._master = master
+        self._link: Pipeline | None = None
+
+    def connect_next(self) -> Pipeline:
+        """Raises ClientError."""
+        self._link = link = Pipeline(self._master.find())
+        self.used.append(link.address)
+        log.get_logger().info("standby_connected", address=str(link.address))
+        return link
+
+    def query_all(self) -> list[NodeStatus]:
+        return [node for node in gather(self._master.address) if not node.error]
+
+    def leave_unless_at(self, address: Address) -> None:
+        if (link := self._link) is not None and link.address != address:
+            link.abort()
+
+
+def _follow_master(master: Master, follow: Callable[[_RedisMaster], None]) -> None:
+    """Starts `follow` again after a failover in which the standby has lost its last writes, and so its position."""
+    while True:
+        nodes = _RedisMaster(master)
+        try:
+            with master.watching(nodes.leave_unless_at):
+                follow(nodes)
+        except Displaced:
+            if len(set(nodes.used)) == 1:
+                raise
+            log.get_logger().info("standby_failed_over", address=str(master.address))
+            continue
+        if master.waiting(master.find) != nodes.used[-1]:
+            raise StandbyError("the target has failed over during the final check; start the archive follower again")
+        return
+
+
 @signals.exit_on_termination()
 def run(
     request: Request,
@@ -60,33 +106,47 @@ def run(
     log_format: str,
     *,
     resyncs: bool,
+    sentinel: SentinelOptions = NO_OPTIONS,
 ) -> int:
     if metrics_port is not None and metrics_port not in range(1, 65536):
         raise ConfigError("--metrics-port", "must be between 1 and 65535")
     scope, received = request.scope, list[int]()
     listed = [target_address(url, scope.database) for url in urls]
-    address = listed.pop(first_answering(listed)[0])
     log.setup("info", log_format)
-    try:
-        catalog = Catalog(Archive(destination_of(request.destination)))
-        check_standby(address, scope, {each.history for each in catalog.periods()})
-        nodes = _Nodes(address, listed)
+    master = Master(listed, sentinel)
+    address = master.locate()
+    followers: list[ArchiveFollower] = []
+
+    def follow(nodes: _Nodes | _RedisMaster) -> None:
         follower = ArchiveFollower(
             catalog,
             request.timeline,
             scope,
             connect=nodes.connect_next,
-            check_empty=lambda: check_empty(address, scope),
+            check_empty=lambda: check_empty(master.address, scope),
             is_stopping=lambda: bool(received),
             query_nodes=nodes.query_all,
-            resyncs=resyncs,
+            resyncs=resyncs and not followers,  # the position of an unfinished one says so
         )
+        followers[:] = [follower]
+        follower.run()
+
+    try:
+        catalog = Catalog(Archive(destination_of(request.destination)))
+        check_standby(address, scope, {each.history for each in catalog.periods()})
         if metrics_port is not None:
             metrics = Metrics()
-            metrics.register("standby_lag_seconds", "Age of the point that the standby has", lambda: follower.lag_s)
+            metrics.register(
+                "standby_lag_seconds",
+                "Age of the point that the standby has",
+                lambda: followers[0].lag_s if followers else float("inf"),
+            )
             _serve_metrics(metrics, metrics_bind, metrics_port)
         with signals.handle(signals.SHUTDOWN, received.append):
-            follower.run()
+            if master.can_move:
+                _follow_master(master, follow)
+            else:
+                follow(_Nodes(address, [each for each in listed if each is not address]))
     except (StandbyError, *FAILURES) as error:
         return failed_with_periods(error)
     return 0

@@ -1,4 +1,4 @@
-"""`respkv import`, `export` and `compare`: move data between respkv and other servers.
+"""`respkv import` and `export`: move data between respkv and other servers.
 
 An import copies a file, a Redis server or the masters of a Redis Cluster to a respkv cluster. From a running server it
 copies a snapshot, and then `Following` replays the replication stream of each master (`Replication`).
@@ -12,16 +12,17 @@ import re
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, BinaryIO, Final
 
 from respkv.admin.backup.target import refuse_standby
 from respkv.admin.client import Address, Client, ClientError
+from respkv.admin.master import Master
 from respkv.admin.overview import query_node
+from respkv.admin.sentinels import LOGIN_REMEDY, NO_OPTIONS, SentinelOptions
 from respkv.admin.transfer import OnIncomplete
-from respkv.admin.transfer.comparing import definition_differences, differences
 from respkv.admin.transfer.declarations import Command
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.output import creating
@@ -30,14 +31,13 @@ from respkv.admin.transfer.foreign import Conversion
 from respkv.admin.transfer.inputs import open_as_rdb
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Replication, ReplicationRefused
-from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
+from respkv.admin.transfer.pipeline import lacks_password
 from respkv.admin.transfer.scanning import failing_if_slots_move, write_snapshot
 from respkv.admin.transfer.source import (
     RIGHTS,
     CannotContinue,
     cluster_masters,
     is_cluster,
-    slot_owners,
 )
 from respkv.admin.transfer.target.connection import TargetError, nodes_of
 from respkv.admin.transfer.target.copying import copy_file
@@ -45,12 +45,13 @@ from respkv.admin.transfer.target.evictions import failing_on_eviction
 from respkv.admin.transfer.target.indexes import declarations_to_copy
 from respkv.admin.transfer.target.tally import Tally, how_to_complete
 from respkv.admin.transfer.target.unsupported import Unsupported
-from respkv.admin.transfer.users import restore_users, stored_users
+from respkv.admin.transfer.users import UserPlan, plan_users, restore_users, stored_users
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
+from respkv.cli.import_users import copy_users, name_omitted_users
 from respkv.cli.live_import import ctrl_c, describe_progress, finish, follow, reporting_progress
 from respkv.cli.output import failed, print_error, progress, warn
 from respkv.cli.status import address_of
-from respkv.cli.urls import split_database
+from respkv.cli.urls import split_database, split_list
 from respkv.config import ConfigError, parsing
 from respkv.fileio.disk import naming
 from respkv.printable import counted, printable
@@ -58,7 +59,6 @@ from respkv.system import signals
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _NICE: Final = 5  # an export yields the CPU to nodes on the same machine
-_DIFFERENCES_SHOWN: Final = 100
 _USERS_OMITTED: Final = "the backup does not include ACL users; --users includes them"
 
 
@@ -123,6 +123,13 @@ def _split_database(url: str, argument: str) -> tuple[str, int | None]:
         return split_database(url)
 
 
+def source_addresses(source: str) -> tuple[list[Address], int | None]:
+    """Parses the URL list SOURCE into its addresses, and its database or None for all databases."""
+    with parsing("SOURCE"):
+        split = [split_database(url) for url in split_list(source)]
+    return [address_of(url, "SOURCE") for url, _ in split], split[0][1]
+
+
 def target_address(url: str, only_database: int | None) -> Address:
     """Parses --url, which may name a database only if the source names the same one."""
     url, database = _split_database(url, "--url")
@@ -144,21 +151,20 @@ def run_import(
     skips_unsupported: bool = False,
     allows_incomplete: bool = False,
     with_users: bool = False,
+    sentinel: SentinelOptions = NO_OPTIONS,
     tunables: Tunables = DEFAULT_TUNABLES,
 ) -> int:
     if not source and sys.stdin.isatty():
         raise ConfigError("SOURCE", "is required when standard input is a terminal")
     if keeps_existing and replaces:
         raise ConfigError("--keep-existing", "cannot be combined with --replace")
-    address, only_database, tally = None, None, Tally()
+    master, only_database, tally = None, None, Tally()
     if is_address(source):
-        if with_users:
-            raise ConfigError("--users", "needs a file that was written by `respkv export --users`")
         if keeps_existing and not once:
             raise ConfigError("--keep-existing", "needs --once, because following the source would change kept keys")
-        source, only_database = _split_database(source, "SOURCE")
-        address = address_of(source, "SOURCE")
-    remedy = how_to_complete(is_live=address is not None, replaces=replaces, keeps_existing=keeps_existing)
+        addresses, only_database = source_addresses(source)
+        master = Master(addresses, sentinel, print_error, tunables)
+    remedy = how_to_complete(is_live=master is not None, replaces=replaces, keeps_existing=keeps_existing)
     try:
         target = nodes_of(target_address(url, only_database))
         refuse_standby(target[0], "import")
@@ -166,10 +172,10 @@ def run_import(
         on_incomplete = warn if allows_incomplete else refuse_incomplete
         job = Import(target, unsupported, replaces, keeps_existing, only_database, tally, tunables, on_incomplete)
         with failing_on_eviction(target[0]), reporting_incomplete(tally, remedy):
-            if address is None:
+            if master is None:
                 _import_file(Path(source) if source else None, job, with_users=with_users)
             else:
-                _import_server(address, job, once=once)
+                _import_server(master, job, once=once, with_users=with_users)
     except (ClientError, FileError) as error:
         return failed(error)
     return 0
@@ -193,9 +199,9 @@ def reporting_incomplete(tally: Tally, remedy: str, noun: str = "import") -> Ite
 def _import_file(path: Path | None, job: Import, *, with_users: bool) -> None:
     """Imports a file, or standard input if `path` is None."""
     name = path or "standard input"
-    with ExitStack() as closing:
+    with ExitStack() as cleanup:
         with progress(f"reading {name}") as on_progress:
-            file = closing.enter_context(open_as_rdb(path, on_progress, job.on_incomplete, job.unsupported))
+            file = cleanup.enter_context(open_as_rdb(path, on_progress, job.on_incomplete, job.unsupported))
         stored = stored_users(file)
         if with_users and stored is None:
             raise FileError(f"{name} has no ACL users; only `respkv export --users` includes them")
@@ -203,36 +209,57 @@ def _import_file(path: Path | None, job: Import, *, with_users: bool) -> None:
         job.report()
     if with_users and stored is not None:
         # Users come last, because they may change the credentials of --url.
-        count = restore_users(stored, job.target[0], keeps_existing=job.keeps_existing)
+        count = restore_users(stored, job.target[0], keeps_existing=job.keeps_existing, warn=warn)
         print(f"{counted(count, 'user')} restored")
     elif stored is not None:
         print_error("the file has ACL users, which were not restored; --users restores them")
 
 
-def _import_server(address: Address, job: Import, *, once: bool) -> None:
+def _import_server(master: Master, job: Import, *, once: bool, with_users: bool) -> None:
     """Imports a running server, or all masters of a Redis Cluster."""
-    _check_login(address)
+    address, target = master.locate(), job.target[0]
+    check_login(address)
     with _explain_permission_errors(address):
         masters = cluster_masters(address) if is_cluster(address) else {}
-        addresses = list(masters.values()) or [address]
-        # Keys may move between masters while their snapshots are taken. Following finds them, but overwrites keys.
-        follows = not once or (len(addresses) > 1 and not job.keeps_existing)
-        if follows:
-            with Client(address) as client:
-                client.call("INFO", "replication")  # without this permission, fail now rather than after the copy
-        try:
-            first = _replicate(addresses[0], job.tunables, follows=follows)
-        except ReplicationRefused as refusal:
-            if not once:
-                reason = str(refusal).strip().replace("`", "'")  # a command in backticks would get the target's URL
-                raise ClientError(
-                    f"{addresses[0]} refuses replication ({reason}), so its writes cannot be followed; stop all "
-                    "writes, and add --once to copy it with SCAN and DUMP"
-                ) from None
-            _import_by_scan(addresses, job)
-        else:
-            with nullcontext() if follows else failing_if_slots_move(addresses):
-                _import_as_replica(first, masters, job, once=once, follows=follows)
+
+    def user_plan() -> UserPlan:
+        sources = list(masters.values()) or [master.address]
+        return plan_users(sources, target, replaces=job.replaces, keeps_existing=job.keeps_existing)
+
+    if with_users:
+        user_plan()  # a conflict stops the import before it writes
+    else:
+        name_omitted_users(list(masters.values()) or [address])
+    with _explain_permission_errors(address):
+        master.require_current(job.on_incomplete)
+        followed = _import_data(master, masters, job, once=once)
+    if with_users:  # last, because the replication stream does not carry their changes
+        copy_users(user_plan(), target)
+    if not once:
+        print(f"{followed}; clients can now switch to the new server", flush=True)
+
+
+def _import_data(master: Master, masters: dict[str, Address], job: Import, *, once: bool) -> str:
+    """Copies the keys and definitions, and describes the writes that it has followed."""
+    sources = [Master([each], tunables=job.tunables) for each in masters.values()] or [master]
+    # Keys may move between masters while their snapshots are taken. Following finds them, but overwrites keys.
+    follows = not once or (len(sources) > 1 and not job.keeps_existing)
+    if follows:
+        with Client(master.address) as client:
+            client.call("INFO", "replication")  # without this permission, fail now rather than after the copy
+    try:
+        first = _replicate(sources[0], job.tunables, follows=follows)
+    except ReplicationRefused as refusal:
+        if not once:
+            reason = str(refusal).strip().replace("`", "'")  # a command in backticks would get the target's URL
+            raise ClientError(
+                f"{sources[0].address} refuses replication ({reason}), so its writes cannot be followed; stop all "
+                "writes, and add --once to copy it with SCAN and DUMP"
+            ) from None
+        _import_by_scan(master, list(masters.values()), job)
+        return ""
+    with nullcontext() if follows else failing_if_slots_move([each.address for each in sources]):
+        return _import_as_replica(first, sources[1:], masters, job, once=once, follows=follows)
 
 
 def _version_advice(version: str, target: Address) -> str:
@@ -255,40 +282,56 @@ def _release(version: str) -> tuple[int, ...]:
     return tuple(map(int, match.groups())) if match else ()
 
 
-def _replicate(address: Address, tunables: Tunables, *, follows: bool) -> Replication:
-    with progress(f"waiting for {address}"):
-        return Replication(address, tunables, follows=follows)
+def _replicate(master: Master, tunables: Tunables, *, follows: bool) -> Replication:
+    """Receives a snapshot, and after a failover meanwhile that of the new master."""
+    with ExitStack() as abandoned:
+
+        def attempt(address: Address) -> Replication:
+            abandoned.close()
+            with progress(f"waiting for {address}"):
+                return abandoned.enter_context(closing(Replication(master, tunables, follows=follows)))
+
+        replication = master.read(attempt)
+        abandoned.pop_all()
+    return replication
 
 
-def _import_by_scan(addresses: Sequence[Address], job: Import) -> None:
+def _import_by_scan(master: Master, cluster: Sequence[Address], job: Import) -> None:
+    """`cluster` has the masters of a Redis Cluster, and is empty for a single server."""
     with tempfile.TemporaryFile() as snapshot:
-        with progress(f"scanning {addresses[0]}") as on_progress, naming(tempfile.gettempdir()):
-            write_snapshot(addresses, snapshot, on_progress, job.on_incomplete, job.unsupported, job.only_database)
-            snapshot.flush()
-        job.copy(snapshot, addresses[0])
+
+        def scan(address: Address) -> Address:
+            addresses = cluster or [address]
+            with progress(f"scanning {addresses[0]}") as on_progress, naming(tempfile.gettempdir()):
+                snapshot.seek(0)
+                snapshot.truncate()
+                write_snapshot(addresses, snapshot, on_progress, job.on_incomplete, job.unsupported, job.only_database)
+                snapshot.flush()
+            return addresses[0]
+
+        job.copy(snapshot, master.read(scan))
         job.report()
 
 
 def _import_as_replica(
-    first: Replication, masters: dict[str, Address], job: Import, *, once: bool, follows: bool
-) -> None:
-    """Copies the snapshot of each source master, starting with `first`, and then replays their replication streams.
+    first: Replication, others: Sequence[Master], masters: dict[str, Address], job: Import, *, once: bool, follows: bool
+) -> str:
+    """Copies the snapshots of `first` and the `others`, replays their replication streams, and describes that.
 
     `masters` has the addresses of a Redis Cluster's masters by node ID, and is empty for a single server. With `once`,
     the import ends without waiting for Ctrl-C. Without `follows`, the streams are not replayed at all.
     """
-    addresses = list(masters.values()) or [first.address]
-    with ExitStack() as closing:
+    with ExitStack() as cleanup:
         following = Following(
-            job.target, master_count=len(addresses), only_database=job.only_database, tunables=job.tunables, warn=warn,
+            job.target, master_count=1 + len(others), only_database=job.only_database, tunables=job.tunables, warn=warn,
             skips_unsupported=job.unsupported.skips,
         )  # fmt: skip
-        closing.enter_context(following)
+        cleanup.enter_context(following)
         replications: list[Replication] = []
-        for each in addresses:
+        for each in (first.master, *others):
             replication = _replicate(each, job.tunables, follows=follows) if replications else first
             replications.append(replication)
-            closing.callback(replication.close)
+            cleanup.callback(replication.close)
             following.add_master(replication)
             _copy_snapshot(replication, job, following if follows else None)
         with reporting_progress(following, job.tally):
@@ -296,13 +339,13 @@ def _import_as_replica(
                 if follows:
                     finish(following, replications, masters)
                 job.report()
-                return
+                return ""
             with ctrl_c() as stop_requested:
                 job.report()
                 print("following new writes; stop writing to the old server, then press Ctrl-C", flush=True)
                 follow(following, replications, masters, stop_requested)
                 finish(following, replications, masters)
-        print(f"{describe_progress(following)}; clients can now switch to the new server", flush=True)
+        return describe_progress(following)
 
 
 def _copy_snapshot(replication: Replication, job: Import, following: Following | None) -> None:
@@ -337,10 +380,15 @@ def _explain_permission_errors(source: Address) -> Iterator[None]:
         raise ClientError(f"{error}; the user at {source} needs the ACL rules {RIGHTS}") from None
 
 
-def _check_login(source: Address) -> None:
+def check_login(source: Address) -> None:
     """Raises ClientError, saying how to give a password, if `source` needs one. Missing ACL permissions are ignored."""
-    if lacks_password(source):
-        raise ClientError(f"the source {source} requires a password: set {SOURCE_AUTH_VARIABLE}")
+    try:
+        if lacks_password(source):
+            raise ClientError(f"the source {source} requires a password: set {SOURCE_AUTH_VARIABLE}")
+    except ClientError as error:
+        if error.code != "WRONGPASS":
+            raise
+        raise ClientError(f"the source {source} refuses the login ({error}); {LOGIN_REMEDY}", error.code) from None
 
 
 @signals.exit_on_termination()
@@ -385,37 +433,3 @@ def _export(output: BinaryIO, url: str, name: str, *, with_users: bool, allows_i
     if not with_users:
         print_error(_USERS_OMITTED)
     return count
-
-
-def run_compare(source: str, url: str, *, allows_incomplete: bool = False) -> int:
-    count, omissions = 0, list[str]()
-    try:
-        with ExitStack() as closing:
-            source, only_database = _split_database(source, "SOURCE")
-            address = address_of(source, "SOURCE")
-            _check_login(address)
-            masters = slot_owners(address) if is_cluster(address) else [address]
-            closing.enter_context(failing_if_slots_move(masters))
-            old = [closing.enter_context(ReadingPipeline(master)) for master in masters]
-            new = closing.enter_context(ReadingPipeline(target_address(url, only_database)))
-            others = definition_differences(old, new, omissions.append, only_database)
-            for difference in others:
-                print(difference)
-            with progress("comparing") as on_progress:
-                for database, name, reason in differences(old, new, on_progress, only_database):
-                    count += 1
-                    if count <= _DIFFERENCES_SHOWN:
-                        print(f"{printable(name)} (database {database}): {printable(reason)}")
-    except ClientError as error:
-        return failed(error)
-    counts = [counted(number, noun) for number, noun in ((count, "key"), (len(others), "definition")) if number]
-    if counts:
-        print(f"{' and '.join(counts)} differ{'s' if count + len(others) == 1 else ''}")
-    else:
-        print("no difference in what could be compared" if omissions else "no difference")
-    for omission in omissions:
-        warn(omission)
-    if omissions and not allows_incomplete:
-        print_error("the comparison is incomplete; with --allow-incomplete, the exit status covers only the rest")
-        return 1
-    return int(bool(counts))

@@ -72,6 +72,19 @@ class Sources(ExitStack):
         wait_until(lambda: replica.info("replication")["master_link_status"] == "up", "a full sync", WAIT_S)
         return replica
 
+    def sentinel(self, *lines: str, program: str = "redis", password: str = "") -> Connection:
+        """A Sentinel whose configuration file has these lines."""
+        if not shutil.which(PROGRAMS[program]):
+            pytest.skip(f"{program} is not installed; run .ci/redis")
+        port, file = free_ports(1), Path(tempfile.mkdtemp(dir=self._directory), "sentinel.conf")
+        login = [f"requirepass {password}"] if password else []
+        file.write_text("\n".join([f"port {port}", "bind 127.0.0.1", f"dir {file.parent}", *login, *lines, ""]))
+        self._start([PROGRAMS[program], file, "--sentinel"], subprocess.DEVNULL)
+        sentinel = self.enter_context(wait_until(lambda: Connection(port), "the Sentinel's listener", WAIT_S))
+        if password:
+            sentinel("AUTH", password)
+        return sentinel
+
     def cluster(self, count: int, program: str = "redis") -> list[Connection]:
         """Masters with equal shares of the slots."""
         masters: list[Connection] = []

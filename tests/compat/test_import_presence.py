@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import Address, ClientError
+from respkv.admin.master import Master
 from respkv.admin.transfer.live.replication import Replication
 from respkv.tunables import Tunables
 from tests.compat.import_sources import (
@@ -44,7 +45,7 @@ def target(tmp_path: Path) -> Iterator[Connection]:
 
 
 def replicate(sources: Sources, master: Connection) -> Replication:
-    replication = Replication(Address("127.0.0.1", master.port), Tunables(import_retry_s=0.05))
+    replication = Replication(Master([Address("127.0.0.1", master.port)]), Tunables(import_retry_s=0.05))
     sources.enter_context(closing(replication))
     wait_until(lambda: re.search("port=0,state=online,offset=[1-9]", master.text("INFO")), "an ACK", WAIT_S)
     return replication

@@ -12,6 +12,7 @@ import pytest
 
 import respkv
 from respkv.admin.client import Address
+from respkv.admin.master import Master
 from respkv.admin.transfer.live import skipping
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Replication
@@ -63,7 +64,7 @@ def importing(old: Connection, new: Connection) -> Iterator[Callable[[], None]]:
     nodes = [Address("127.0.0.1", new.port)]
     job = Import(nodes, Unsupported(Mock(), skips=True), False, False, None, Tally(), DEFAULT_TUNABLES)
     with (
-        closing(Replication(Address("127.0.0.1", old.port))) as replication,
+        closing(Replication(Master([Address("127.0.0.1", old.port)]))) as replication,
         replication.snapshot,
         replication._stream,
         Following(nodes, master_count=1, skips_unsupported=True) as following,

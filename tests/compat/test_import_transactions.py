@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 import respkv
-from respkv.cli.transfer import run_compare
+from respkv.cli.compare import run_compare
 from tests.compat.import_sources import Connection, Sources
 from tests.support.running import embedded_server
 

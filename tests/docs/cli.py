@@ -14,6 +14,7 @@ from dataclasses import fields
 from cyclopts import App, Argument
 
 from respkv.admin.probe import ANSWER_S
+from respkv.admin.sentinels import SENTINEL_AUTH_VARIABLE
 from respkv.admin.tls import VARIABLE_PREFIX, TlsOptions
 from respkv.cli.commands import app
 from respkv.cli.connection import TLS_HELP
@@ -43,6 +44,7 @@ def variables() -> dict[str, str]:
         HISTORY_VARIABLE: "Replaces `~/.respkv_history` as the history of `respkv shell`, which keeps no passwords.",
     }
     source = {SOURCE_AUTH_VARIABLE: "The password for `SOURCE` of `respkv import` and `respkv compare`."}
+    source[SENTINEL_AUTH_VARIABLE] = "The password for Sentinels, if it differs from that of their master."
     for field in fields(TlsOptions):
         name = VARIABLE_PREFIX + field.name.upper()
         if field.name == "key_pass":
@@ -142,7 +144,8 @@ def section() -> Iterator[str]:
         " password skips no node. Standard error names the selected node if it is not the first. The archiver"
         " and the archive follower omit that message, and also reconnect through the other nodes. If no node answers,"
         " the archiver keeps trying, and the other tools exit with 1. `respkv health` and"
-        " `respkv config` concern one node, so they refuse a list."
+        " `respkv config` concern one node, so they refuse a list. Of Redis servers or Sentinels, some tools"
+        " [use the master](transfer.md#sentinels-and-replicas)."
     )
     yield paragraph(
         "`respkv shell` selects the database in a URL such as `redis://host:6379/2`. In `SOURCE`, it limits an import"

@@ -15,6 +15,7 @@ from typing import Any
 from unittest import mock
 
 from respkv.admin.client import Address, ClientError
+from respkv.admin.master import Master
 from respkv.admin.transfer.files import FileError
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Replication
@@ -90,7 +91,7 @@ def replication_streams(rng: Random) -> None:
         mock.patch("respkv.admin.transfer.live.presence.Presence.objection", return_value=""),
         suppress(ClientError, FileError),
     ):
-        source = Replication(Address("source.invalid", 0), Tunables(import_retry_s=0))
+        source = Replication(Master([Address("source.invalid", 0)]), Tunables(import_retry_s=0))
         try:
             _replay(source, skips_unsupported=bool(rng.randrange(2)))
         finally:

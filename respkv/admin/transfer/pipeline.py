@@ -26,8 +26,8 @@ def checked(reply: Any) -> Any:
 class Pipeline(Client):
     """A connection that sends many commands before reading their replies. Every method may raise ClientError."""
 
-    def __init__(self, address: Address) -> None:
-        super().__init__(address, TIMEOUT_S)
+    def __init__(self, address: Address, timeout_s: float | None = None) -> None:
+        super().__init__(address, timeout_s or TIMEOUT_S)
 
     def waive_order(self) -> None:
         """Lets respkv execute pipelined commands on different shards in any order. Other servers may refuse that."""

@@ -1,4 +1,4 @@
-"""Saves ACL users in an export and restores them.
+"""Saves ACL users in an export and restores them, and copies those of a running source.
 
 The users are the lines of ACL LIST, which hold password hashes but no passwords. They are stored in an auxiliary field
 of the RDB file, which Redis and Valkey ignore.
@@ -6,14 +6,16 @@ of the RDB file, which Redis and Valkey ignore.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from mmap import ACCESS_READ, mmap
-from typing import IO, Final
+from typing import IO, Final, NamedTuple
 
-from respkv.acl.user import DEFAULT
+from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User
 from respkv.admin.client import Address, ClientError, ignoring_refusal
 from respkv.admin.transfer.files import aux_field
 from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
+from respkv.printable import printable
 
 AUX_FIELD: Final = b"respkv-acl"
 _RESET: Final = (b"resetpass", b"resetkeys", b"resetchannels", b"clearselectors", b"-@all")
@@ -37,13 +39,16 @@ def stored_users(file: IO[bytes]) -> bytes | None:
         return aux_field(data, AUX_FIELD)
 
 
-def restore_users(text: bytes, address: Address, *, keeps_existing: bool = False) -> int:
+def restore_users(
+    text: bytes, address: Address, *, keeps_existing: bool = False, warn: Callable[[str], None] = lambda _text: None
+) -> int:
     """Creates or replaces each user of the ACL file `text` at `address`, and returns their number. Raises ClientError.
 
     Other users stay unchanged, and with `keeps_existing` all existing users do. The user `default` always exists:
     it is restored if that protects an open server. If it would open a protected one, only its permissions are restored.
+    `warn` receives the names of the existing users that change.
     """
-    users = {name: rules for _, name, *rules in (line.split(b" ") for line in text.split(b"\n") if line)}
+    users = _rules_by_name(text)
     is_open = {b"on", b"nopass"} <= set(users.get(DEFAULT, ()))
     is_target_open = not lacks_password(replace(address, user="", password=""))
     if keeps_existing:
@@ -51,9 +56,100 @@ def restore_users(text: bytes, address: Address, *, keeps_existing: bool = False
             for name in server.call("ACL", "USERS"):
                 if name != DEFAULT or is_open or not is_target_open:
                     users.pop(name, None)
+    with ignoring_refusal():
+        if changed := _differing(users, _rules_by_name(fetch_users(address))):
+            warn(f"replacing the existing users {listed(changed)}")
     users = {name: [*_RESET, *rules] for name, rules in users.items()}
     if is_open and DEFAULT in users and not is_target_open:
         users[DEFAULT] = [rule for rule in users[DEFAULT] if rule not in (b"resetpass", b"on", b"nopass")]
+    _set_users(users, address)
+    return len(users)
+
+
+class UserPlan(NamedTuple):
+    """What an import does with the users of a running source.
+
+    Attributes:
+        copied: the rules of the users to create or replace, by name.
+        replaced, kept: the names of the target's users that differ from those of the source.
+    """
+
+    copied: dict[bytes, list[bytes]]
+    replaced: list[bytes]
+    kept: list[bytes]
+
+    def apply(self, target: Address) -> None:
+        _set_users({name: [*_RESET, *rules] for name, rules in self.copied.items()}, target)
+
+
+def plan_users(sources: Sequence[Address], target: Address, *, replaces: bool, keeps_existing: bool) -> UserPlan:
+    """Decides which users to copy from one server, or from all masters of a Redis Cluster. Raises ClientError.
+
+    `default` and the user of `target` are always kept, so that those who administer the target can still log in.
+    """
+    users: dict[bytes, list[bytes]] = {}
+    for source in sources:
+        found = _users_at(source)
+        if names := _differing(found, users):
+            raise ClientError(f"the source's masters have different rules for the users {listed(names)}", "ERR")
+        users |= found
+    for name, rules in users.items():
+        if _effect(name, rules) is None:
+            raise ClientError(f"respkv does not accept the rules of the user {listed([name])}; change them", "ERR")
+    existing = _users_at(target)
+    differing = _differing(users, existing)
+    kept = [name for name in differing if keeps_existing or name in (DEFAULT, target.user.encode())]
+    replaced = [name for name in differing if name not in kept]
+    if replaced and not replaces:
+        raise ClientError(
+            f"the target has the users {listed(replaced)} with other passwords or rules; delete them, or overwrite "
+            "them with --replace",
+            "ERR",
+        )
+    return UserPlan({name: users[name] for name in users if name not in existing or name in replaced}, replaced, kept)
+
+
+def other_users(address: Address) -> list[bytes]:
+    """Returns the names of the server's users, other than `default`. Raises ClientError."""
+    with ReadingPipeline(address) as server:
+        return [name for name in server.call("ACL", "USERS") if name != DEFAULT]
+
+
+def listed(names: Iterable[bytes]) -> str:
+    return ", ".join(f"'{printable(name)}'" for name in sorted(names))
+
+
+def _users_at(address: Address) -> dict[bytes, list[bytes]]:
+    try:
+        users = _rules_by_name(fetch_users(address))
+    except ClientError as error:
+        remedy = "grant +acl|list, or omit --users" if error.code == "NOPERM" else "omit --users"
+        if error.code not in ("ERR", "NOPERM"):
+            raise
+        raise ClientError(f"{address} does not list its users ({error}); {remedy}", "ERR") from None
+    for rules in users.values():
+        if not any(rule == b"resetchannels" or rule.startswith(b"&") for rule in rules):
+            rules.append(b"&*")  # Redis 6.0 has no channel rules
+    return users
+
+
+def _rules_by_name(text: bytes) -> dict[bytes, list[bytes]]:
+    return {name: rules for _, name, *rules in (line.split(b" ") for line in text.split(b"\n") if line)}
+
+
+def _effect(name: bytes, rules: Sequence[bytes]) -> object:
+    """Returns a value that is equal for equivalent rules, or None if they are invalid."""
+    try:
+        return User(name).changed(rules).effect
+    except (InvalidRule, UnmatchedParenthesis):
+        return None
+
+
+def _differing(users: Mapping[bytes, list[bytes]], others: Mapping[bytes, list[bytes]]) -> list[bytes]:
+    return [name for name in users if name in others and _effect(name, users[name]) != _effect(name, others[name])]
+
+
+def _set_users(users: Mapping[bytes, list[bytes]], address: Address) -> None:
     own_name = address.user.encode() or DEFAULT
     with ReadingPipeline(address) as server:
         for name in sorted(users, key=own_name.__eq__):  # the connection's own user may lose the permission
@@ -62,7 +158,6 @@ def restore_users(text: bytes, address: Address, *, keeps_existing: bool = False
             except ClientError as error:
                 problem = f"the keys were copied, but user {name.decode(errors='replace')!r} was not restored: {error}"
                 raise ClientError(problem, error.code) from None
-    return len(users)
 
 
 def _database_reset(server: ReadingPipeline, name: bytes) -> tuple[bytes, ...]:

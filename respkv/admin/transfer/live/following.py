@@ -10,6 +10,7 @@ replaying a write might give another result than it had at the source, its keys 
 - The target rejected the write, or the write also names a key that is stale.
 - The write creates a Bloom filter, whose parameters may come from the source's configuration.
 - The target did not confirm a SWAPDB of the key's database.
+- A failover of the source has discarded the write.
 
 A stale key is copied again, in all databases, together with the replication offset at which it was read. Writes to it
 up to that offset are skipped.
@@ -42,7 +43,7 @@ from respkv.admin.transfer.target.pieces import restoring
 from respkv.admin.transfer.target.unsupported import unsupported_name, unsupported_reason
 from respkv.errors import KnownError
 from respkv.keyspace.hash_slot import slot_of
-from respkv.printable import printable
+from respkv.printable import counted, printable
 from respkv.system.clock import SYSTEM_CLOCK
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
@@ -60,12 +61,13 @@ class _Master:
     """One master of the source.
 
     `copied` has the stale keys that were copied again from it, each with the replication offset at which it was read.
-    `copied_until` is the highest of those offsets.
+    `copied_until` is the highest of those offsets, and `replication_id` the history that they belong to.
     """
 
     replication: Replication
     copied: dict[bytes, int] = field(default_factory=dict)
     copied_until: int = -1
+    replication_id: bytes = b""
 
 
 class _Holders:
@@ -201,12 +203,31 @@ class Following:
         batch = ReplayBatch()
         first, start, now_ms = self.write_count, master.replication.consumed_offset, SYSTEM_CLOCK.unix_ms()
         for transaction in master.replication.transactions():
+            self._check_history(master)
             batch.begin_transaction()
             for received in transaction:
                 self._replay(master, received, batch, now_ms)
             if self.write_count - first >= _BATCH_WRITES or transaction[-1].end - start >= _BATCH_BYTES:
                 break
+        else:
+            self._undo(master.replication.rewind())
         self._execute(batch.take())
+        self._check_history(master)
+
+    def _check_history(self, master: _Master) -> None:
+        """After a failover, makes the keys stale whose copies may include discarded writes."""
+        if master.replication_id != (current := master.replication.id):
+            self._mark_stale(master.copied)
+            master.copied, master.copied_until, master.replication_id = {}, -1, current
+
+    def _undo(self, discarded: list[list[bytes]]) -> None:
+        """Makes the keys of the `discarded` writes stale."""
+        for command in discarded:
+            if not (keys := keys_of(command)) and command[0] != b"SCRIPT":
+                raise CannotContinue(f"a failover of the source has discarded {printable(command[0])}")
+            self._mark_stale(keys)
+        if discarded:
+            self._warn(f"the source has lost {counted(len(discarded), 'write')} in its failover; the target follows it")
 
     def _replay(self, master: _Master, received: Write, batch: ReplayBatch, now_ms: int) -> None:
         """Adds a write to `batch`. A write without keys is executed at once, after the batch."""
@@ -429,7 +450,9 @@ class Following:
                 for (key, _), state in zip(asked, states, strict=True):
                     if isinstance(state, Redirect):
                         routes[key] = self._master_at(state.address), state.asking
-                    elif state.replication_id == master.replication.id:
+                    elif state.replication_id == master.replication_id and master.replication.is_reading(
+                        master.replication_id
+                    ):
                         found[key] = master, state
                     else:  # the replication link finds out whether its history continues
                         raise ClientError(f"{address} has another replication ID")

@@ -16,14 +16,15 @@ from respkv.admin.transfer.pipeline import Pipeline
 class Presence:
     """Queries the server at `address` over a connection of its own. Only one thread at a time may use it."""
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: Address, timeout_s: float) -> None:
         self._address = address
+        self._timeout_s = timeout_s
         self._server: Pipeline | None = None
 
     def objection(self, received_offset: int, *, is_connected: bool) -> str:
         """Returns why the import must be disconnected now, or an empty string. Raises ClientError."""
         try:
-            self._server = self._server or Pipeline(self._address)
+            self._server = self._server or Pipeline(self._address, self._timeout_s)
             info = parse_info(self._server.text("INFO"))
             if "shutdown_in_milliseconds" in info and received_offset >= int(info["master_repl_offset"]):
                 return f"{self._address} is shutting down"

@@ -1,7 +1,8 @@
 """Acts as a replica of the source: receives its RDB snapshot and then its replication stream.
 
 Both are buffered in temporary files, because a master drops a replica that reads too slowly. After a broken link the
-stream is resumed by a partial resynchronization.
+stream is resumed by a partial resynchronization, after a failover at the new master. That one may lack the last writes
+of the old one. They are then *discarded*: the stream goes back to where the two histories fork.
 
 An import cannot take over from its source, so it acknowledges no write. The source therefore never counts it for WAIT,
 and never chooses it in a FAILOVER. `respkv.admin.transfer.live.presence` covers what depends on the link alone.
@@ -9,18 +10,19 @@ and never chooses it in a FAILOVER. `respkv.admin.transfer.live.presence` covers
 
 from __future__ import annotations
 
-import os
 import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import IO, Any, Final, NamedTuple
 
 import hiredis
 
-from respkv.admin.client import READ_BYTES, Address, Client, ClientError, is_transient, parse_info
+from respkv.admin.client import READ_BYTES, Address, Client, ClientError, is_transient
+from respkv.admin.master import Master, ReplicationState
 from respkv.admin.transfer.files import stream_database
+from respkv.admin.transfer.live.buffer import StreamBuffer
 from respkv.admin.transfer.live.presence import Presence
 from respkv.admin.transfer.live.protocol import (
     LINE_BYTES_MAX,
@@ -32,7 +34,6 @@ from respkv.admin.transfer.live.protocol import (
     parse_resync,
     parse_snapshot_header,
 )
-from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.source import CannotContinue
 from respkv.fileio.disk import naming
@@ -43,8 +44,8 @@ _ACK_EVERY_S: Final = 1.0
 _VERSION: Final = "9.1.0"  # the Valkey version whose RDB files can be read
 _PASSIVE_VERSION: Final = "7.2.0"  # in a slot move, Valkey waits for the acknowledgements of all later versions
 _ACKED_OFFSET: Final = 1  # no command ends here; 0 would be the offset of a master that has replicated nothing yet
-_TRUNCATE_BYTES: Final = 64 << 20  # consumed bytes after which the stream's file is truncated
 _TRANSACTION_BYTES_MAX: Final = 1 << 20  # a larger transaction is split, to stay within the limits of the target
+_FRAMING: Final = (b"SELECT", b"MULTI", b"EXEC")
 _BACKLOG_OVERRUN: Final = "the link broke and the source's backlog no longer has the missed writes (repl-backlog-size)"
 
 
@@ -135,7 +136,7 @@ class _Link(Client):
 
 
 class Replication:
-    """Replicates the server at `address`. `snapshot` is its RDB file, and `transactions` yields later writes.
+    """Replicates the server of `master`. `snapshot` is its RDB file, and `transactions` yields later writes.
 
     Without `follows`, it disconnects as soon as it has the snapshot.
 
@@ -145,12 +146,13 @@ class Replication:
         OSError: the temporary directory is full.
     """
 
-    def __init__(self, address: Address, tunables: Tunables = DEFAULT_TUNABLES, *, follows: bool = True) -> None:
-        self.address = address
+    def __init__(self, master: Master, tunables: Tunables = DEFAULT_TUNABLES, *, follows: bool = True) -> None:
+        self.master = master
+        self.address = address = master.address  # of the server that has sent the stream's last bytes
         self._retry_s = tunables.import_retry_s
         self.failure: ClientError | None = None  # why the stream has ended permanently
         self.objection = ""  # why the link stays closed for now
-        self._presence = Presence(address)
+        self._presence = Presence(address, master.timeout_s)
         self._link = _Link(address)
         try:
             self.id, offset = self._link.begin(b"?", -1)
@@ -162,8 +164,7 @@ class Replication:
         if follows and (objection := self._presence.objection(offset, is_connected=True)):
             raise ClientError(objection, "ERR")
         self._presence.close()  # the source may drop a connection that is idle during the snapshot
-        self._offset = offset
-        self.consumed_offset = self._offset  # the offset up to which `transactions` has read the stream
+        self.consumed_offset = offset  # the offset up to which `transactions` has read the stream
         self.snapshot: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - outlives this call
         try:
             with naming(tempfile.gettempdir()):
@@ -174,10 +175,7 @@ class Replication:
         self._reader = CommandStream()
         self._in_multi = False
         self._queued: list[Write] = []  # the writes of a transaction whose EXEC has not arrived
-        self._taken = 0  # bytes of the stream's file that were fed to the reader
-        self._stream: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
-        self._lock = threading.Lock()  # guards the stream's file and its offsets
-        self._received = 0
+        self._stream = StreamBuffer(offset)
         self._has_ended = False
         if follows:
             threading.Thread(target=self._follow, daemon=True).start()
@@ -204,8 +202,17 @@ class Replication:
 
     def _follow(self) -> None:
         """Runs in a thread until the stream has ended."""
-        with closing(self._presence):
-            self._receive_stream()
+        try:
+            with self.master.watching(self._leave_unless_at):
+                self._receive_stream()
+        except OSError as error:
+            self._fail(ClientError(f"{tempfile.gettempdir()}: {error.strerror}"))
+        finally:
+            self._presence.close()
+
+    def _leave_unless_at(self, address: Address) -> None:
+        if (link := self._link).address != address:
+            link.abort()
 
     def _receive_stream(self) -> None:
         """Appends the stream to its temporary file.
@@ -233,28 +240,16 @@ class Replication:
             if not data:
                 continue
             received_at = time.monotonic()
-            with self._lock:
-                try:
-                    self._stream.write(data)
-                    self._stream.flush()
-                except OSError as error:
-                    self._fail(ClientError(f"{tempfile.gettempdir()}: {error.strerror}"))
-                    return
-                self._received += len(data)
+            self._stream.append(data)
 
     def _may_replicate(self, *, is_connected: bool) -> bool:
         """Updates `objection`, and returns whether the link may be open. An unavailable source changes nothing."""
         try:
-            self.objection = self._presence.objection(self._received_offset(), is_connected=is_connected)
+            self.objection = self._presence.objection(self._stream.end, is_connected=is_connected)
         except ClientError as error:
             if is_connected and not is_transient(error):
                 self._fail(error)
         return not self.objection and not self._has_ended
-
-    def _received_offset(self) -> int:
-        """Returns the source's replication offset up to which the stream has been received."""
-        with self._lock:
-            return self._offset + self._received
 
     def _fail(self, error: ClientError) -> None:
         self.failure = error
@@ -270,13 +265,20 @@ class Replication:
             self._link.close()
             time.sleep(wait_s)
             wait_s = self._retry_s
-            if self.objection and not self._may_replicate(is_connected=False):
-                continue
             try:
+                if self.master.address == self.address:  # otherwise a search has just found the new master
+                    self.master.find()
+                if self.master.address != self.address:
+                    self._move()
+                if self.objection and not self._may_replicate(is_connected=False):
+                    continue
                 self._link = _Link(self.address)
-                resync = self._link.begin(self.id, self._received_offset() + 1)
+                resync = self._link.begin(self.id, self._stream.end + 1)
             except BadReplication as error:
                 self._fail(ClientError(str(error)))
+                return
+            except CannotContinue as error:
+                self._fail(error)
                 return
             except ClientError:
                 continue
@@ -286,17 +288,39 @@ class Replication:
                 self._fail(CannotContinue(_BACKLOG_OVERRUN) if resync.id == self.id else _restarted())
             return
 
-    def source_offset(self) -> int:
-        """Returns the source's current replication offset.
+    def _move(self) -> None:
+        """Turns to a new master, and cuts the stream where the history of that one begins."""
+        address, state = self.master.address, self.source_state()
+        if state.id != self.id and not self._stream.cut(state.fork_offset - 1):
+            raise CannotContinue(f"the new master {address} lacks writes that the import can no longer undo")
+        self._presence.close()
+        self._presence = Presence(address, self.master.timeout_s)
+        self.address, self.id, self.objection = address, state.id, ""
 
-        Raises ClientError if the query fails, or if `self.id` is neither the source's current nor its previous
-        replication ID.
-        """
-        with ReadingPipeline(self.address) as client:
-            info = parse_info(client.text("INFO", "replication"))
-        if self.id.decode() not in (info["master_replid"], info["master_replid2"]):
+    def source_state(self) -> ReplicationState:
+        """Returns the state of the source's master. Raises ClientError, also if `id` is not part of its history."""
+        own_id, state = self.id, self.master.state()
+        if {own_id, self.id}.isdisjoint((state.id, state.previous_id)):
             raise _restarted()
-        return int(info["master_repl_offset"])
+        return state
+
+    def is_reading(self, replication_id: bytes) -> bool:
+        """Whether `consumed_offset` and the offsets of later writes belong to this history."""
+        return replication_id == self.id and not self._stream.discarded
+
+    def rewind(self) -> list[list[bytes]]:
+        """Goes back to the fork after a failover, and returns the discarded writes that may have been yielded.
+
+        Call it whenever `transactions` is exhausted.
+        """
+        discarded, offset = self._stream.take_discarded()
+        if not discarded:
+            return []
+        self._reader, self._queued, self._in_multi, self.consumed_offset = CommandStream(), [], False, offset
+        reader = CommandStream()
+        reader.feed(discarded)
+        commands = (command for command, _ in iter(reader.take, None) if command[0].upper() not in _FRAMING)
+        return list(filter(None, map(for_client, commands)))
 
     def transactions(self) -> Iterator[list[Write]]:
         """Yields the writes that were received and not yet yielded: those of one MULTI block or one command at a time.
@@ -314,7 +338,7 @@ class Replication:
                 if queued and (not self._in_multi or self.consumed_offset - queued[0].end > _TRANSACTION_BYTES_MAX):
                     self._queued = []
                     yield queued
-            if not (data := self._take()):
+            if not (data := self._stream.take()):
                 break
             self._reader.feed(data)
         if failure and self.consumed_offset == start:
@@ -328,18 +352,6 @@ class Replication:
             self._in_multi = name == b"MULTI"
         elif write := for_client(command):
             self._queued.append(Write(self._database, write, self.consumed_offset))
-
-    def _take(self) -> bytes:
-        """Returns the next buffered bytes of the stream. Empties the buffer file if it is large and fully consumed."""
-        with self._lock:
-            if self._taken == self._received >= _TRUNCATE_BYTES:
-                self._stream.seek(0)
-                self._stream.truncate()
-                self._offset += self._taken
-                self._received = self._taken = 0
-            data = os.pread(self._stream.fileno(), min(READ_BYTES, self._received - self._taken), self._taken)
-        self._taken += len(data)
-        return data
 
     def close(self) -> None:
         self._has_ended = True

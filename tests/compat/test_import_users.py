@@ -1,0 +1,82 @@
+"""An import from a running server copies its ACL users on request, and otherwise names them."""
+
+from __future__ import annotations
+
+import pytest
+
+from respkv.cli import main
+from tests.compat.import_sources import PROGRAMS, Connection, Sources
+from tests.support.running import respkv
+
+BILLING = "ACL", "SETUSER", "billing", "on", ">secret", "~billing:*", "&news", "+@read", "-keys", "(~log +set)"
+
+
+@pytest.fixture
+def source(tmp_path, request):
+    with Sources(tmp_path) as sources:
+        source = sources.server(program=getattr(request, "param", "redis"))
+        source.checked([("SET", "billing:1", 1), BILLING])
+        yield source
+
+
+@pytest.fixture
+def target(tmp_path):
+    with respkv(tmp_path) as port, Connection(port) as connection:
+        yield connection
+
+
+@pytest.fixture
+def run(source, target, capsys):
+    def run(*flags, status=0, login=""):
+        assert main(["import", source.url, "--once", "--url", f"redis://{login}{target.url}", *flags]) == status
+        output = "".join(capsys.readouterr())
+        assert "secret" not in output
+        assert "#" not in output
+        return output
+
+    return run
+
+
+def test_users_that_are_not_copied_are_named(run, source, target):
+    assert "users 'billing' are not copied" in run()
+    source("ACL", "SETUSER", "default", "-acl")
+    assert "the source does not list them" in run("--replace")
+    assert "grant +acl|list" in run("--replace", "--users", status=1)
+    assert target("ACL", "USERS") == [b"default"]
+
+
+@pytest.mark.parametrize("source", PROGRAMS, indirect=True)
+def test_a_copied_user_keeps_its_password_and_rules(run, target):
+    assert "1 user copied: 'billing'" in run("--users")
+    assert "warning" not in run("--users", "--replace")
+    target("AUTH", "billing", "secret")
+    assert target.checked([("GET", "billing:1"), ("SET", "log", 1)]) == [b"1", b"OK"]
+    assert all("NOPERM" in str(each) for each in target.ask([("GET", "other"), ("SET", "billing:1", 2)]))
+
+
+def test_an_existing_user_changes_only_with_replace(run, target):
+    target("ACL", "SETUSER", "billing", "on", ">own", "+@all")
+    assert "'billing' with other passwords or rules" in run("--users", status=1)
+    assert target("DBSIZE") == 0
+    assert "kept the existing users 'billing'" in run("--users", "--keep-existing")
+    assert target.ask([("AUTH", "billing", "own"), ("AUTH", "default", "any")]) == [b"OK"] * 2
+    assert "replaced the existing users 'billing'" in run("--users", "--replace")
+    assert target("AUTH", "billing", "secret") == b"OK"
+
+
+def test_the_logins_of_the_operator_never_change(run, source, target, monkeypatch):
+    source.checked([("ACL", "SETUSER", "admin", "off"), ("CONFIG", "SET", "requirepass", "old-secret")])
+    monkeypatch.setenv("RESPKVCLI_SOURCE_AUTH", "old-secret")
+    target("ACL", "SETUSER", "admin", "on", ">own", "~*", "+@all")
+    output = run("--users", "--replace", login="admin:own@")
+    assert "kept the existing users 'admin', 'default'" in output
+    assert "accepts clients without a password" in output
+    assert target.ask([("AUTH", "admin", "own"), ("AUTH", "default", "any")]) == [b"OK"] * 2
+
+
+def test_the_users_of_a_backup_name_those_that_they_replace(source, target, tmp_path, capsys):
+    target(*BILLING)
+    assert main(["export", str(tmp_path / "backup.rdb"), "--users", "--url", target.url]) == 0
+    target("ACL", "SETUSER", "billing", "off")
+    assert main(["import", str(tmp_path / "backup.rdb"), "--users", "--url", target.url]) == 0
+    assert "replacing the existing users 'billing'\n" in capsys.readouterr().err
