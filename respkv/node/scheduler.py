@@ -2,7 +2,7 @@
 
 An event that gives a replica work, such as a command or a peer's message, marks it *dirty*. `Scheduler.run` then:
 
-1. executes or submits the commands that have arrived;
+1. answers the held reads that are confirmed, and executes or submits the commands that have arrived;
 2. lets each dirty replica propose, commit and replicate entries;
 3. sends one batch of messages to each peer, and writes the journal once;
 4. sends the replies that are complete;
@@ -114,6 +114,9 @@ class Scheduler:
             return
         node = self._node
         try:
+            for replica in self._dirty:
+                if replica.leader_role.answer_confirmed():
+                    node.server.send_replies()
             node.server.begin_iteration()
             if self._with_reads:
                 handles, self._with_reads = self._with_reads, {}

@@ -94,7 +94,11 @@ class HeldReads:
                 return None
             if _is_full(held):
                 return 0
-        if not (shards := _without_lease(self._readable_shards(resolved, commands), now)):
+        if (only := self._router.only_handle) is not None:
+            shards = [only] if NEVER < only.lease.lease_until <= now else []
+        else:
+            shards = _without_lease(self._readable_shards(resolved, commands), now)
+        if not shards:
             return None
         replies: list[Any] = self._route.read(
             repeat(connection), resolved, commands, now, until, in_order=True, is_held=True
@@ -115,8 +119,6 @@ class HeldReads:
 
     def _readable_shards(self, resolved: list[KeyedCommand], commands: list[list[bytes]]) -> Collection[ShardHandle]:
         """Returns the shards of the commands, or none unless this node can read from all of them."""
-        if (only := self._router.only_handle) is not None:
-            return (only,) if only.lease.lease_until > NEVER else ()
         shards: dict[ShardHandle, None] = {}
         for handle in chain.from_iterable(map(self._shards_of, resolved, commands)):
             if handle.lease.lease_until == NEVER:
