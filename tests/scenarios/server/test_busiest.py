@@ -194,3 +194,17 @@ def test_the_metric_counts_the_commands_of_each_user() -> None:
         assert counts() == {"app": 5, "job": 2}
         sim.call("a", "ACL DELUSER job")
         assert counts() == {"app": 5}
+
+
+def test_held_reads_that_a_write_withdraws_are_counted_once() -> None:
+    with Sim() as sim:
+        wire, user = sim.connect("a"), sim["a"].server.access.users[b"default"]
+        counts = [user.commands]
+        for lines in (["GET k"] * 3, ["SET k 1", "PING"]):
+            wire.send(*lines)
+            sim.run(0.00001)
+            counts.append(user.commands)
+        wire.replies(5)
+        assert [user.commands - counts[0], counts] == [5, sorted(counts)]
+        own: Any = wire("CLIENT INFO")
+        assert b"tot-cmds=5" in own.split()
