@@ -17,7 +17,8 @@ The excuses, and the causes that they require:
   pop, or of the push that returns that element.
 - Element sent after the disconnect: the node was paused or busy, and wrote that element to the socket.
 - Element logged as lost: any fault or leader change, and an `undelivered_element` event for that element or its pop.
-- Unknown pop: its batch timed out during any fault or leader change, or its node lacks a part of the log.
+- Unknown pop: its node lacks a part of the log; or, during any fault or leader change, it has waited as long as a pop
+  may, or is a blocking one, whose element is pushed back.
 - Message before SUBSCRIBE: a transaction or script that was sent before SUBSCRIBE was acknowledged has a late message.
 - Message out of order: the subscriber's node was silent, or the request timed out during any fault. Two plain PUBLISH
   commands are never excused.

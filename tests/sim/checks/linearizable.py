@@ -21,8 +21,8 @@ no path reaches the end, the history has a violation.
 The checker also requires two things that Redis users expect beyond linearizability: a read does not see later writes of
 its own pipeline, and a key that was seen to be expired stays expired.
 
-Many unknown operations have too many orders to try. If a short search decides nothing, a second one therefore tries only
-the likely orders (`_InOrderSearch`). It can accept a history, but only the full search can reject one.
+Many unknown operations have too many orders to try. If a short search decides nothing, a second one therefore tries
+only the likely orders (`_InOrderSearch`). It can accept a history, but only the full search can reject one.
 
 The work is bounded: a group that needs more than `steps_max` steps is reported as undecided, never as correct.
 """

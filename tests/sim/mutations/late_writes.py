@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from respkv.reply import RespError
-from respkv.shard.pipeline import batch_runner, fences, proposer
+from respkv.server.clients.departures import Departures
+from respkv.shard.pipeline import batch_runner, fences, overdue, proposer
 from respkv.shard.pipeline.fences import Fences
 from tests.sim.mutations.planting import Replace, mutation, wrap
 from tests.sim.parameters import FAULTS, LARGE_VALUES, Parameters
@@ -21,12 +22,12 @@ def _only(*names: str) -> dict[str, float]:
     return dict.fromkeys(FAULTS, 0.0) | dict.fromkeys(names, 1.0)
 
 
-@mutation("a timeout raises no fence", **_CALM, tasks=("overwriter",) * 8, faults=_only("stalled link"))
+@mutation("a timeout raises no fence", seed=2, **_CALM, tasks=("overwriter",) * 8, faults=_only("stalled link"))
 def late_write_not_fenced(replace: Replace) -> None:
     replace(Fences, "raise_for", lambda *_: None)
 
 
-@mutation("the same, with a frozen leader", **_CALM, tasks=("overwriter",) * 8, faults=_only("pause"))
+@mutation("the same, with a frozen leader", seed=5, **_CALM, tasks=("overwriter",) * 8, faults=_only("pause"))
 def write_to_frozen_leader_not_fenced(replace: Replace) -> None:
     late_write_not_fenced(replace)
 
@@ -79,3 +80,21 @@ def round_reply_not_logged(replace: Replace) -> None:
 @mutation("a pop is executed although the log has no room for its reply")
 def oversized_pop_not_refused(replace: Replace) -> None:
     replace(batch_runner, "oversized_pops", lambda *_: {})
+
+
+@mutation(
+    "a pop gets TIMEOUT like any other write", **_CALM, tasks=("taker",) * 4, faults=_only("stalled link", "pause")
+)
+def pop_times_out(replace: Replace) -> None:
+    replace(overdue, "may_pop", lambda *_: False)
+
+
+@mutation(
+    "no write waits for those of a client that has gone",
+    seed=1,
+    **_CALM | {"timeout_ms": 5000},
+    tasks=("overwriter",) * 8,
+    faults=_only("stalled link"),
+)
+def departure_ignored(replace: Replace) -> None:
+    replace(Departures, "add", lambda *_: None)

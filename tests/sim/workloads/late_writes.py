@@ -6,12 +6,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import hiredis
+
 from respkv import errors
+from respkv.shard.pipeline.overdue import POP_TIMEOUTS
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S
 from tests.sim.checks.invariants import Broken
+from tests.sim.checks.linearizable import Outcome
 from tests.sim.sockets import Socket
-from tests.sim.workloads.client_tasks import SLOTS_USED, ClientTask, Command, Steps, key_in, outcome_of, words
+from tests.sim.workloads.client_tasks import NOTHING, SLOTS_USED, ClientTask, Command, Steps, key_in, outcome_of, words
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -30,7 +34,7 @@ class _Register:
 
 
 class Overwriter(ClientTask):
-    """Sets strings on several shards, one request at a time. After a timeout it may reconnect to the same node.
+    """Sets strings on several shards, one request at a time. It may give up on one, and reconnect to the same node.
 
     An acknowledged write makes final the earlier writes to its keys, and all earlier ones of its connection.
     """
@@ -46,7 +50,7 @@ class Overwriter(ClientTask):
         while not self.should_stop:
             self._labels += 1
             label, written = b"%06d" % self._labels, rng.sample(registers, rng.choice((1, 1, 2, 3)))
-            outcome = outcome_of((yield from self.call(*self._write([each.key for each in written], label))))
+            outcome = yield from self._try(self._write([each.key for each in written], label))
             if outcome == "applied":
                 for each in written:
                     each.value = each.final_through = label
@@ -58,10 +62,22 @@ class Overwriter(ClientTask):
                     has_timed_out = False
             elif outcome == "unknown":
                 has_timed_out = True
-                if rng.random() < 0.2:
-                    has_reconnected = self._reconnect()
+                if self._sent_at or rng.random() < 0.2:
+                    yield from self._reconnect()
+                    has_reconnected = True
             yield self.think_s()
         yield from self._check(registers, b"", are_final=False)
+
+    def _try(self, commands: list[Command]) -> Steps[Outcome]:
+        """Returns the outcome of a request, for which the client may have a short timeout of its own."""
+        if self.rng.random() < 0.7:
+            return outcome_of((yield from self.call(*commands)))
+        self.send(*commands)
+        patience_s = self.rng.choice((0.001, 0.05))
+        for _ in commands:
+            if (reply := (yield from self.receive(patience_s))) is NOTHING:
+                return "unknown"
+        return outcome_of(reply)
 
     def _write(self, keys: list[bytes], label: bytes) -> list[Command]:
         sets = [words("SET", key, label) for key in keys]
@@ -72,12 +88,15 @@ class Overwriter(ClientTask):
                 return [words("EVAL", _SET_ALL, len(keys), *keys, label)]
         return sets if len(keys) == 1 else [words("MSET", *(word for key in keys for word in (key, label)))]
 
-    def _reconnect(self) -> bool:
+    def _reconnect(self) -> Steps[None]:
         node = self.socket.node
         self.socket.close()
+        while not self.socket.is_closed:  # a paused node cannot tell the order of what it finds in several sockets
+            yield 0.001
+        self._reader = hiredis.Reader()
+        self._sent_at.clear()
         if node.accepts_clients:  # otherwise the next request finds the connection closed
             self.socket = Socket(node, partial(node.server.connect, False), on_output=self._on_output)
-        return True
 
     def _check(self, registers: list[_Register], label: bytes, *, are_final: bool) -> Steps[None]:
         for each in registers:
@@ -106,8 +125,9 @@ class Taker(ClientTask):
             jobs = [bytes(rng.choice(world.parameters.value_bytes)) for _ in range(rng.choice((1, 1, 5)))]
             if outcome_of((yield from self.call(words("RPUSH", key, *jobs)))) == "applied":
                 sent_at = world.now
-                reply = yield from self.call(*rng.choice(self._pops(key, empty)))
-                if outcome_of(reply) == "unknown" and not self._may_be_unknown(reply, sent_at):
+                pop = rng.choice(self._pops(key, empty))
+                reply = yield from self.call(*pop)
+                if outcome_of(reply) == "unknown" and not self._may_be_unknown(pop, reply, sent_at):
                     raise Broken(f"{self}: the jobs in {key} are lost: {reply}")
                 if outcome_of(reply) == "applied":
                     world.checks[Check.POPS] += 1
@@ -125,13 +145,14 @@ class Taker(ClientTask):
             [words("MULTI"), words("LRANGE", key, 0, -1), words("DEL", key), words("EXEC")],
         ]
 
-    def _may_be_unknown(self, reply: Any, sent_at: float) -> bool:
+    def _may_be_unknown(self, pop: list[Command], reply: Any, sent_at: float) -> bool:
         world, node = self.world, self.socket.node
-        # Its batch's timeout runs from the first command, which may be another client's.
-        if errors.timeout().text in str(reply) and world.excuses.grant_during(
-            "unknown pop, at its deadline", ANY_CAUSE, sent_at - FAULT_MARGIN_S, world.now
-        ):
-            return True
+        # Its batch's first timeout runs from the first command, which may be another client's.
+        is_cut_off = world.now - sent_at >= (POP_TIMEOUTS - 1) * world.timeout_ms / 1000
+        if errors.timeout().text in str(reply) and (is_cut_off or pop[0][0] == b"BLMPOP"):
+            excuse = "unknown pop, cut off" if is_cut_off else "unknown pop, to be pushed back"
+            if world.excuses.grant_during(excuse, ANY_CAUSE, sent_at - FAULT_MARGIN_S, world.now):
+                return True
         lacks_log = not all(handle.leadership.follows_log for handle in node.core.handles) or any(
             each["on"] == node.name and each["event"] in ("snapshot_installed", "replica_dropped")
             for each in world.logs
