@@ -18,6 +18,7 @@ from tests.sim.mutations import (  # noqa: F401 - they register bugs
     backup,
     cluster,
     cold,
+    confirmations,
     core,
     cross_shard,
     cut_link,

@@ -248,7 +248,7 @@ def open_batch_takes_new_epoch(replace: Replace) -> None:
 
 @mutation("rule 23: reads of two epochs share a request")
 def reads_of_two_epochs_batched(replace: Replace) -> None:
-    replace(reads, "_by_epoch", lambda queued: [queued] if queued else [])
+    replace(reads, "by_epoch", lambda queued: [queued] if queued else [])
 
 
 @mutation("rule 23: a read joins a batch of a later epoch")

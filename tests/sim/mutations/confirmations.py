@@ -1,0 +1,144 @@
+"""Planted bugs in the confirmation of a leader for reads without a lease (`respkv.raft.confirmation`)."""
+
+from __future__ import annotations
+
+from math import inf, nextafter
+from typing import Any
+
+from respkv.raft.confirmation import Confirmation
+from respkv.raft.group import Group
+from respkv.raft.lease import Lease
+from respkv.raft.replication import Replicator
+from respkv.raft.timing import EXPIRED
+from respkv.server.clients.held_replies import HeldReplies
+from respkv.server.dispatch import runner
+from respkv.server.dispatch.batched.held import HeldReads
+from respkv.shard.pipeline.confirmations import Confirmations
+from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.pipeline.reads import Reads
+from tests.sim.mutations.planting import Replace, mutation, wrap
+from tests.sim.parameters import PAUSED_LEADERS
+
+# --- tickets ---
+
+
+@mutation("the acknowledgement of the last message before a read confirms it", seed=1, **PAUSED_LEADERS)
+def equal_times_confirm(replace: Replace) -> None:
+    replace(Group, "ticket", property(lambda self: nextafter(self.replicator.stamp, -inf)))
+
+
+@mutation("send times repeat while the clock stands still")
+def send_times_repeat(replace: Replace) -> None:
+    def next_stamp(self: Replicator) -> float:
+        self.stamp = self._core.now()
+        return self.stamp
+
+    replace(Replicator, "_next_stamp", next_stamp)
+
+
+@mutation("a single voter has no lease in readindex mode")
+def single_voter_without_lease(replace: Replace) -> None:
+    @wrap(replace, Lease, "until")
+    def until(original: Any, self: Lease, *args: Any) -> float:
+        return original(self, *args) if self._used else EXPIRED
+
+
+# --- held reads ---
+
+
+@mutation("held replies are sent without a confirmation", seed=1, **PAUSED_LEADERS)
+def held_replies_unconfirmed(replace: Replace) -> None:
+    @wrap(replace, Confirmations, "advance")
+    def advance(original: Any, self: Confirmations, group: Group) -> None:
+        while self.waiting:
+            self.waiting.popleft()[2](True)
+
+
+@mutation("a read shares the probe that was sent for an earlier one")
+def earlier_probe_shared(replace: Replace) -> None:
+    @wrap(replace, HeldReads, "_entry_for")
+    def entry_for(original: Any, self: HeldReads, *args: Any) -> HeldReplies:
+        self._newest = {handle: (handle.leadership.ticket, entry) for handle, (_, entry) in self._newest.items()}
+        return original(self, *args)
+
+
+@mutation("held replies survive the end of a term, and are confirmed in a later one")
+def confirmed_in_a_later_term(replace: Replace) -> None:
+    replace(Confirmations, "fail_all", lambda self: None)
+
+
+@mutation("reads of several shards are confirmed by one of them")
+def one_shard_confirms_all(replace: Replace) -> None:
+    @wrap(replace, HeldReads, "_entry_for")
+    def entry_for(original: Any, self: HeldReads, shards: Any, connection: Any) -> HeldReplies:
+        return original(self, shards[:1], connection)
+
+
+@mutation("a client's other commands do not withdraw its held reads, which may be repeated after them")
+def held_reads_overtaken(replace: Replace) -> None:
+    replace(runner, "has_held_replies", lambda connection: False)
+
+
+@mutation("the reads of a client with CLIENT TRACKING are held")
+def tracked_reads_held(replace: Replace) -> None:
+    replace(runner, "_TRACKER", lambda connection: None)
+
+
+# --- forwarded reads ---
+
+
+@mutation("a forwarded read confirms the leader among any number of voters")
+def two_of_five_confirm(replace: Replace) -> None:
+    def is_given_by(self: Confirmation, name: str, term: int) -> bool:
+        return term == self._core.term and name in self._core.other_voters
+
+    replace(Confirmation, "is_given_by", is_given_by)
+
+
+@mutation("a forwarded read confirms the leader although its sender is no voter")
+def non_voter_confirms(replace: Replace) -> None:
+    @wrap(replace, Confirmation, "is_given_by")
+    def is_given_by(original: Any, self: Confirmation, _name: str, term: int) -> bool:
+        return any(original(self, voter, term) for voter in self._core.other_voters)
+
+
+@mutation("a forwarded read confirms the leader although it names no term")
+def any_term_confirms(replace: Replace) -> None:
+    @wrap(replace, Confirmation, "is_given_by")
+    def is_given_by(original: Any, self: Confirmation, name: str, _term: int) -> bool:
+        return original(self, name, self._core.term)
+
+
+@mutation("a node that does not follow the log names the term that it last knew")
+def former_term_named(replace: Replace) -> None:
+    @wrap(replace, LeaderHint, "leader")
+    def leader(original: Any, self: LeaderHint) -> tuple[str, int] | None:
+        if (found := original(self)) is not None and self.follows_log:
+            self.confirm(*found)
+        return found if self.follows_log else (self._hint, self._hint_term)
+
+
+# --- probes ---
+
+
+@mutation("one follower confirms the leader among any number of voters")
+def one_follower_confirms(replace: Replace) -> None:
+    replace(Lease, "confirmed", lambda self: max(self._acknowledged.values(), default=inf))
+
+
+@mutation("the other followers are not asked when a probe is late")
+def late_probe_not_repeated(replace: Replace) -> None:
+    replace(Confirmation, "_take_late", lambda self, confirmed: False)
+
+
+@mutation("the next entry takes the place of a probe, so a read waits for its disk sync")
+def entry_replaces_probe(replace: Replace) -> None:
+    replace(Replicator, "probe", lambda self, names: self._next_stamp())
+
+
+@mutation("an unconfirmed read joins the writes of other clients, and so waits for their disk sync")
+def unconfirmed_reads_join_writes(replace: Replace) -> None:
+    @wrap(replace, Reads, "as_batches")
+    def as_batches(original: Any, self: Reads, _group: Group) -> Any:
+        reads, self.waiting = self.waiting, []
+        return self._batches_of(reads)
