@@ -10,7 +10,6 @@ from respkv.raft.group import Group
 from respkv.raft.lease import Lease
 from respkv.raft.replication import Replicator
 from respkv.raft.timing import EXPIRED
-from respkv.server.clients.held_replies import HeldReplies
 from respkv.server.dispatch import runner
 from respkv.server.dispatch.batched.held import HeldReads
 from respkv.shard.pipeline.confirmations import Confirmations
@@ -57,7 +56,7 @@ def held_replies_unconfirmed(replace: Replace) -> None:
 @mutation("a read shares the probe that was sent for an earlier one")
 def earlier_probe_shared(replace: Replace) -> None:
     @wrap(replace, HeldReads, "_entry_for")
-    def entry_for(original: Any, self: HeldReads, *args: Any) -> HeldReplies:
+    def entry_for(original: Any, self: HeldReads, *args: Any) -> Any:
         self._newest = {handle: (handle.leadership.ticket, entry) for handle, (_, entry) in self._newest.items()}
         return original(self, *args)
 
@@ -70,13 +69,13 @@ def confirmed_in_a_later_term(replace: Replace) -> None:
 @mutation("reads of several shards are confirmed by one of them")
 def one_shard_confirms_all(replace: Replace) -> None:
     @wrap(replace, HeldReads, "_entry_for")
-    def entry_for(original: Any, self: HeldReads, shards: Any, connection: Any) -> HeldReplies:
+    def entry_for(original: Any, self: HeldReads, shards: Any, connection: Any) -> Any:
         return original(self, shards[:1], connection)
 
 
 @mutation("a client's other commands do not withdraw its held reads, which may be repeated after them")
 def held_reads_overtaken(replace: Replace) -> None:
-    replace(runner, "has_held_replies", lambda connection: False)
+    replace(runner, "has_held_reads", lambda connection: False)
 
 
 @mutation("the reads of a client with CLIENT TRACKING are held")
