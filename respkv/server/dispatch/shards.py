@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from respkv import errors
-from respkv.commands.core.table import Growth, Spec
+from respkv.commands.core.table import COMMANDS, Growth, Spec
 from respkv.keyspace.suspension import ReadTooSlow
 from respkv.keyspace.values import ColdRead, ReadNeedsLog
 from respkv.raft.timing import NEVER
@@ -107,6 +107,19 @@ def read_local(
         raise
     except (Damaged, ReadNeedsLog):
         return NOT_LOCAL
+
+
+def watch_locally(handle: ShardHandle, operation: list[bytes]) -> list[Any] | None:
+    """Returns the reply to a `WATCH_OP`, or None unless this node leads the shard and can execute it now.
+
+    It needs no confirmation. A deposed leader gives an earlier version, with which EXEC checks more writes, and EXEC
+    itself is always confirmed.
+    """
+    try:
+        found = read_local(handle, COMMANDS[b"WATCH"], operation, None, handle.clock.now(), is_held=True)
+    except ColdRead:
+        return None
+    return found if type(found) is list else None
 
 
 def read_together(

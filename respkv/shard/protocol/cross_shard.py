@@ -10,6 +10,8 @@ A `Transaction` is the watched keys and the commands of a MULTI/EXEC.
 | `OUTCOME_OP`     | a shard's number                 | the id of the last committed round with that shard, or null    |
 | `STAMPED_OP`     | a read-only `Transaction`        | `[applied log index, shard's time in ms, replies or size]`     |
 | `VALIDATE_OP`    | that index and time, stored keys | 1 if no key has been written or has expired since, otherwise 0 |
+
+If no key of a `STAMPED_OP` has changed after the index `Transaction.since`, its reply ends with a further element, 1.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The write history: which keys the latest log entries of a shard wrote. Every replica keeps it in memory.
 
-It validates a WATCH that another leader has answered, and a read that spans shards. Such a read fetches its values from
-each shard, and then asks each shard whether they are still current. If all are, they were current together at the
-moment between the two phases.
+It validates a WATCH that another leader has answered, and a read that spans shards
+(`respkv.server.dispatch.cross_shard.reads`).
 
 Only a 64-bit hash of each key is kept. A collision can make a key count as written, but never hides a write.
 """
@@ -11,13 +10,16 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import pairwise
 from struct import pack
 from typing import Final
 
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import TIMERS_BUCKET, timer_key
+from respkv.reply import Reply
+from respkv.shard.protocol.operations import keys_of
+from respkv.shard.protocol.transaction import transaction_of
 from respkv.storage.batch import CLEAR_FIELD, Columns
 
 _WORD_BYTES: Final = 8
@@ -80,6 +82,14 @@ class RecentWrites:
                 return not wanted.isdisjoint(hashes)
             packed = hashes.tobytes()
         return any(pack("q", each) in packed for each in wanted)
+
+    def stamped(self, db: Db, args: list[bytes], read: Callable[[list[bytes], Db], Reply]) -> Reply:
+        """Executes a `STAMPED_OP`, whose commands `read` executes."""
+        index, since = db.wait_for_engine().applied, transaction_of(args).since
+        reply: list[Reply] = [index, db.now_ms, read(args, db)]
+        if 0 <= since <= index and self.are_unchanged(db, list(keys_of(args)), since, 0):
+            reply.append(1)
+        return reply
 
     def are_unchanged(self, db: Db, keys: list[bytes], index: int, read_at_ms: int) -> bool:
         """Whether `keys` (with database prefix) are as a read saw them at log index `index` and time `read_at_ms`.

@@ -295,6 +295,13 @@ def follow_up_without_run(replace: Replace) -> None:
         original(self, peer, changed(message, is_first=part is None), part)
 
 
+@mutation("a read across shards takes its keys as unchanged since its start")
+def read_current_at_start(replace: Replace) -> None:
+    @wrap(replace, RecentWrites, "stamped")
+    def stamped(original: Any, self: RecentWrites, *args: Any) -> list:
+        return [*original(self, *args)[:3], 1]
+
+
 # --- read-only rounds ---
 
 

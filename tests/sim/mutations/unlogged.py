@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
+from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, InFlightBatches
 from respkv.shard.pipeline.unlogged import UnloggedBatches, UnloggedReplies
 from respkv.shard.state import machine
@@ -13,6 +15,28 @@ from tests.sim.mutations.planting import Replace, mutation, wrap
 @mutation("a batch that changes nothing is answered without a lease or a confirmation")
 def unlogged_without_confirmation(replace: Replace) -> None:
     replace(UnloggedBatches, "_confirms_leader", lambda *_: True)
+
+
+@mutation("a forwarded batch confirms the leader although its sender has only queried the term")
+def queried_term_confirms(replace: Replace) -> None:
+    @wrap(replace, UnloggedBatches, "hold")
+    def hold(original: Any, self: UnloggedBatches, batches: list, *args: Any, **options: Any) -> None:
+        for batch in batches:
+            batch.origin = batch.origin and batch.origin._replace(is_own_term=True)
+        original(self, batches, *args, **options)
+
+
+@mutation("a batch whose reply is held does not share the outcome of the next entry")
+def held_batch_joins_no_entry(replace: Replace) -> None:
+    replace(InFlightBatches, "proposed", lambda self, index, proposal: self.proposals.update({index: proposal}))
+
+
+@mutation("a batch that changes nothing is answered before an earlier write of its client")
+def held_batch_overtakes(replace: Replace) -> None:
+    @wrap(replace, UnloggedBatches, "_take_in_order")
+    def take_in_order(original: Any, self: UnloggedBatches, safe: set) -> list:
+        with patch.object(ClientBatch, "senders", set()):
+            return original(self, safe)
 
 
 @mutation("a batch that has seen a key expire gets no entry")

@@ -7,6 +7,7 @@ behind each message that its keyspace events could overtake. The next commands a
 | ------------------------------------------------------------ | ------------------------------- |
 | a script or a write that takes a round anyway                | all of them, in a round         |
 | more than `WAITS_MAX` changes of shard                       | all of them, in a round         |
+| leading reads that would wait at a change of shard           | those, in a read without locks  |
 | on their first shard, a script or a write behind a message   | those, on that shard            |
 
 A command that would be refused ends the merged pipeline, and the general route then produces the error.
@@ -33,6 +34,7 @@ from respkv.server.clients.slow_path import MISS_EVENTS, MONITORED, MUTED, RENAM
 from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.route import BatchedRoute
 from respkv.server.dispatch.cross_shard.merged import MergedPipeline, Unit
+from respkv.server.dispatch.cross_shard.reads import WAITS_MAX
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import Hooks
@@ -46,7 +48,6 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.state.scripts import runs_scripts
 
-WAITS_MAX: Final = 2  # a round takes as long as that many waits, and delays other clients
 _MERGED_SLOW_PATHS: Final = MONITORED | MISS_EVENTS | RENAMED | TIMED | MUTED
 _UNITS_SINCE_PROTOCOL: Final = 5  # an older leader treats only single-shard commands as units
 _QUEUED: Final = encode(QUEUED, 2)
@@ -221,6 +222,8 @@ class Merger:
             return units
         if is_ordered and _count_waits(units) > WAITS_MAX:
             return units
+        if is_ordered and _count_waits(reads := list(takewhile(_reads_named_keys, units))):
+            return reads
         first = next((unit.shards for unit in units if unit.shards), set())
         units = list(takewhile(lambda unit: len(unit.shards) <= 1 and unit.shards <= first, units))
         if any(unit.has_script for unit in units):
@@ -262,6 +265,13 @@ def _count_waits(units: list[Unit]) -> int:
                 break
         is_pending = is_pending or not unit.is_local_read
     return waits
+
+
+def _reads_named_keys(unit: Unit) -> bool:
+    """Whether `unit` can be part of a read without locks."""
+    return len(unit.shards) == 1 and all(
+        request.spec.is_readonly and request.spec.uses_only_its_keys for request in unit.requests
+    )
 
 
 def _writes_after_message(units: list[Unit]) -> bool:

@@ -1,7 +1,7 @@
 """Lets the short MGETs of several clients share one read without locks (`respkv.server.dispatch.cross_shard.reads`).
 
 A *read group* is the MGETs of one database that arrived while the previous group was in flight. Their keys are read
-together, and then validated together. No command joins a group that has started, so each is linearizable.
+together, and if need be validated together. No command joins a group that has started, so each is linearizable.
 
 If a key has changed, or its shard replies late, with an error or only with a size, the commands with that key leave the
 group and are executed alone. So that a lasting problem does not delay every group, a client whose last MGET was late
@@ -25,6 +25,7 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import prefix_of
 from respkv.reply import Reply
 from respkv.reply_limit import check_size, size_of
+from respkv.server.dispatch.cross_shard.reads import applied_indexes, was_current_at_start
 from respkv.server.dispatch.multi_step import MultiStepCall, SlotsMoved, Steps
 from respkv.server.routing import SlotRouter
 from respkv.shard.cross_shard.stats import CrossShardStats
@@ -151,14 +152,21 @@ class ReadGroups:
         yield from call.begin()
         parts = self._split(keys)
         commands = [sent_by(database, b"", [b"MGET", *part.keys]) for part in parts]
-        reads = [exec_args([], [command], STAMPED_OP, announces_size=True) for command in commands]
+        reads = [
+            exec_args([], [command], STAMPED_OP, announces_size=True, since=since)
+            for command, since in zip(commands, applied_indexes(call, [part.shard for part in parts]), strict=True)
+        ]
         values: _Values = {}
         stamped: list[_ShardKeys] = []
+        is_atomic = True
         for part, reply in zip(parts, (yield partial(self._ask, parts, reads)), strict=True):
             match reply:
-                case [index, read_at_ms, [list(found)]]:
+                case [index, read_at_ms, [list(found)], *_]:
                     values.update(zip(part.keys, found, strict=True))
                     stamped.append(_ShardKeys(part.shard, part.keys, (b"%d" % index, b"%d" % read_at_ms)))
+                    is_atomic &= was_current_at_start(reply)
+        if is_atomic:
+            return values
         with suppress(SlotsMoved):
             if failed := (yield from self._validate(call, database, stamped)):  # a shard does not say for which key
                 singles = [
