@@ -2,13 +2,14 @@
 
 import json
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 
-from tests.bench import bloom, cold, documents, engines, machine
+from tests.bench import bloom, cold, documents, engines, hit_rates, machine
 from tests.bench.cli.common import (
     BUILD,
     app,
@@ -153,3 +154,44 @@ def measure_bloom_filters(*, rounds: PositiveInt = 50) -> int:
     with scratch() as directory:
         facts = machine.describe(directory)
         return print_tables(bloom.tables(directory, rounds), facts, set())
+
+
+@app.command(name="hit-rates")
+def measure_hit_rates(
+    *,
+    policies: str = ",".join(hit_rates.POLICIES),
+    layouts: str = ",".join(hit_rates.LAYOUTS),
+    keys: PositiveInt = 2000,
+    requests: PositiveInt = 20_000,
+    rate: PositiveInt = 2000,
+) -> int:
+    """Compare the hit rate of a cache with that of Redis: about 20 minutes, also on a busy machine.
+
+    The exit status is 1 if respkv is more than 3 percentage points below Redis.
+
+    Parameters
+    ----------
+    policies
+        Values of maxmemory-policy, separated by commas.
+    layouts
+        Layouts of three nodes, separated by commas.
+    keys
+        Number of keys that fit in the cache.
+    requests
+        Reads in the warm-up, and again in the measurement.
+    rate
+        Reads per second, at most.
+    """
+    chosen = choose("policy", policies, hit_rates.POLICIES), choose("layout", layouts, hit_rates.LAYOUTS)
+    workload, problems = hit_rates.Workload(keys, requests, rate), set()
+    with scratch() as directory:
+        facts = machine.describe(directory)
+    print("| Policy | Layout | Hits, % | Redis | Keys | Redis |\n| --- | --- | --- | --- | --- | --- |")
+    for policy, layout in product(*chosen):
+        with scratch() as directory:
+            ours, theirs = hit_rates.compare(directory, policy, hit_rates.LAYOUTS[layout], workload)
+        cells = f"{ours.hit_percent:.1f} | {theirs.hit_percent:.1f} | {ours.keys:.0f} | {theirs.keys:.0f}"
+        print(f"| `{policy}` | {layout} | {cells} |", flush=True)
+        if ours.hit_percent < theirs.hit_percent - 3:
+            problems.add(f"{policy}, {layout}: more than 3 points below Redis")
+    return print_tables([], facts, problems)
