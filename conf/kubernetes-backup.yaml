@@ -62,4 +62,4 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-# Generated from the Helm chart in conf/chart; checksum 659c6faf8fe9.
+# Generated from the Helm chart in conf/chart; checksum a28716942e50.

@@ -158,6 +158,8 @@ spec:
               value: "9121"
             - name: RESPKV_MAXMEMORY  # 40% of the memory limit, so change them together; RocksDB does not support it
               value: "858993459"
+            - name: RESPKV_AUTO_MAX_DATA_BYTES  # a quarter of the volume; it applies only if maxmemory-policy evicts
+              value: "2684354560"
           ports:
             - {name: client, containerPort: 6379}
             - {name: cluster-view, containerPort: 7379}
@@ -216,4 +218,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum ec460d84ba04.
+# Generated from the Helm chart in conf/chart; checksum 2f7d26bcade3.
