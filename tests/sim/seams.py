@@ -266,7 +266,8 @@ def _failed_batch_seams(world: World) -> list[tuple[Any, str, Any]]:
 
     def fail(self: InFlightBatches, batch: ClientBatch, error: RespError) -> None:
         deadline = min(batch.deadline, relayed.get(id(batch), batch.deadline))
-        world.invariants.check_failed_batch(self._shard.id, deadline, error)
+        if not batch.is_overdue:  # otherwise its first deadline has passed
+            world.invariants.check_failed_batch(self._shard.id, deadline, error)
         fail_batch(self, batch, error)
 
     def forwarded(self: InFlightBatches, *args: Any) -> None:
