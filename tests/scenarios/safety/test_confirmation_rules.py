@@ -199,3 +199,65 @@ def test_a_read_that_arrives_with_a_write_waits_for_no_disk():
             writer.send("INCR other")
             reader.send(command)
             assert (reader.outcome(within_s=0.02), writer.reply()) == (None, 4)
+
+
+@finds("round_confirmed_by_its_batch")
+def test_a_forwarded_batch_does_not_confirm_the_coordinator_of_its_read_only_round():
+    """It was sent before the participants were held, and the coordinator may have been replaced in between."""
+    with Sim(shards=2) as sim:
+        keys = [sim.keys_of_shard(shard)[0] for shard in range(2)]
+        sim.call("c", f"SUNION {keys[0]} {keys[1]}")
+        acks = sim.hold(ACK, where=lambda message: message[1] == 0)
+        client = sim.send("c", f"SUNION {keys[0]} {keys[1]}")
+        sim.run_until("read_confirmed")
+        assert not client.socket.wait(0.05)
+        acks.release()
+        assert client.reply() == []
+
+
+@finds("served_client_answered_early")
+def test_a_client_that_times_out_gets_no_element_of_an_entry_that_is_lost():
+    with Sim(read_mode="lease") as sim:
+        worker = sim.send("a", "BRPOP jobs 0.1")
+        sim.run(0.05)
+        sim.isolate("a")
+        producer = sim.send("a", "LPUSH jobs job")
+        sim.elect("b")
+        assert not worker.has_reply
+        sim.heal()
+        assert producer.reply() == 1
+
+
+@finds("watch_covers_lost_entries")
+def test_exec_notices_a_write_that_has_replaced_the_entries_ahead_of_its_watch():
+    with Sim(read_mode="lease") as sim:
+        sim.call("a", "MSET lock held key same")
+        sim.wait_caught_up()
+        sim.isolate("a")
+        for size in (1, 1000):  # each is large enough to run ahead of the others
+            sim.send("a", [b"APPEND", b"other", bytes(size)])
+            sim.run(0.002)
+        client = sim.send("a", [b"SET", b"lock", bytes(10_000), b"NX"], "WATCH key")
+        sim.elect("b")
+        is_watched = len(client.socket.received) > len(b"$-1\r\n")
+        sim.call("b", "SET key same")
+        sim.heal()
+        assert client.replies(2) == [None, b"OK"]
+        assert client.pipeline("MULTI", "SET key mine", "EXEC")[-1] == (None if is_watched else [b"OK"])
+
+
+@finds("expired_since_start")
+def test_a_read_across_shards_is_validated_if_a_key_has_expired_since_its_start():
+    with Sim(shards=3) as sim:
+        written, expiring = (sim.keys_of_shard(shard)[0] for shard in (1, 2))
+        sim.call("c", "DEBUG PAUSE-CRON 1")
+        sim.call("c", f"SET {expiring} value PX 300")
+        sim.run(0.15)
+        late = sim.hold(READ, sources="a", targets="c")
+        client = sim.send("a", f"MGET {written} {expiring}")
+        sim.run(0.01)
+        assert (sim.call("b", f"SET {written} new"), sim.call("c", f"GET {expiring}")) == (b"OK", b"value")
+        sim.run(0.2)
+        sim.call("c", f"INCR {{{expiring}}}other")  # an entry records the time
+        late.release()
+        assert client.reply() == [b"new", None]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf, nextafter
 from typing import Any
 
+from respkv.keyspace.view import ReadView
 from respkv.raft.confirmation import Confirmation
 from respkv.raft.group import Group
 from respkv.raft.lease import Lease
@@ -12,9 +13,12 @@ from respkv.raft.replication import Replicator
 from respkv.raft.timing import EXPIRED
 from respkv.server.dispatch import runner
 from respkv.server.dispatch.batched.held import HeldReads
+from respkv.shard.pipeline.ahead import EntriesInFlight
 from respkv.shard.pipeline.confirmations import Confirmations
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reads import Reads
+from respkv.shard.pipeline.unlogged import UnloggedBatches
+from respkv.shard.state.recent_writes import RecentWrites
 from tests.sim.mutations.planting import Replace, mutation, wrap
 from tests.sim.parameters import PAUSED_LEADERS
 
@@ -141,3 +145,30 @@ def unconfirmed_reads_join_writes(replace: Replace) -> None:
     def as_batches(original: Any, self: Reads, _group: Group) -> Any:
         reads, self.waiting = self.waiting, []
         return self._batches_of(reads)
+
+
+# --- writes that change nothing, and reads across shards ---
+
+
+@mutation("a read-only round is confirmed by its forwarded batch, which was sent before the shards were held")
+def round_confirmed_by_its_batch(replace: Replace) -> None:
+    @wrap(replace, UnloggedBatches, "hold")
+    def hold(original: Any, self: UnloggedBatches, *args: Any, was_suspended: bool) -> None:
+        original(self, *args, was_suspended=False)
+
+
+@mutation("a batch that changes nothing does not wait for an entry in flight that has served a blocked client")
+def served_client_answered_early(replace: Replace) -> None:
+    replace(EntriesInFlight, "have_served_clients", False)
+
+
+@mutation("a WATCH does not wait for the entries in flight that its version covers")
+def watch_covers_lost_entries(replace: Replace) -> None:
+    replace(ReadView, "depend_on_in_flight", lambda self: None)
+
+
+@mutation("a key that has expired since a read across shards began counts as unchanged")
+def expired_since_start(replace: Replace) -> None:
+    @wrap(replace, RecentWrites, "are_unchanged")
+    def are_unchanged(original: Any, self: RecentWrites, db: Any, keys: Any, index: int, read_at_ms: int) -> bool:
+        return original(self, db, keys, index, read_at_ms or db.now_ms)
