@@ -289,7 +289,7 @@ def suspend_behind(sim, command):
 
 @finds("applied_with_old_observer")
 def test_the_first_caching_client_is_told_of_an_entry_that_is_applied_beside_an_execution():
-    with Sim() as sim:
+    with Sim(read_mode="lease") as sim:
         sim.call("a", "SET k 1")
         caching = sim.connect("a")
         caching("HELLO 3")
