@@ -124,11 +124,13 @@ class OutcomeServer:
     def _batch_outcome(
         self, peer: str, batch: tuple[int, int, int], evidence: _Evidence, group: Group
     ) -> Outcome | None:
-        """Returns the outcome of a decidable batch, or None if its entry is not committed yet."""
+        """Returns the outcome of a decidable batch, or None if reads cannot see its entry yet."""
         request, term, after = batch
         match = evidence.matches.get(request)
         if match is not None and match.term == term and match.entry_index > after:
-            return (request, APPLIED, match.replies) if match.entry_index <= group.commit else None
+            # A client that has its reply expects the leader's reads to show it. Followers learn of no earlier commit.
+            visible = group.applied if group.leader else group.commit
+            return (request, APPLIED, match.replies) if match.entry_index <= visible else None
         if after < evidence.floor and term <= (group.log.term_at(evidence.floor) or 0):
             return request, NO_EVIDENCE, b""
         if term == group.term:
