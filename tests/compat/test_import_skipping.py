@@ -66,7 +66,7 @@ def importing(old: Connection, new: Connection) -> Iterator[Callable[[], None]]:
     with (
         closing(Replication(Master([Address("127.0.0.1", old.port)]))) as replication,
         replication.snapshot,
-        replication._stream,
+        closing(replication._stream),
         Following(nodes, master_count=1, skips_unsupported=True) as following,
     ):
         following.add_master(replication)

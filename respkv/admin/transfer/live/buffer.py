@@ -73,6 +73,9 @@ class StreamBuffer:
             discarded, self.discarded = self.discarded, b""
             return discarded, self._start + self._taken
 
+    def close(self) -> None:
+        self._file.close()
+
     def _read(self, position: int, size: int) -> bytes:
         return os.pread(self._file.fileno(), size, position)
 

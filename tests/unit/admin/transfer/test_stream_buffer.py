@@ -14,7 +14,7 @@ def stream(monkeypatch):
     stream = buffer.StreamBuffer(100)
     stream.append(b"0123456789")
     yield stream
-    stream._file.close()
+    stream.close()
 
 
 def test_bytes_that_were_not_taken_are_cut_without_a_trace(stream):
