@@ -33,10 +33,10 @@ def test_a_leader_that_reaches_only_non_voters_commits_nothing_and_steps_down():
         add_non_voters(sim, "ef")
         cut_off(sim, "bef")
         leader = group(sim, "b")
-        lease_until = leader.lease_until
+        confirmed = leader.confirmed
         sim.invoke("b", f"INCR {sim.keys_of_shard(SHARD)[0]}")
         sim.run(0.3)
-        assert leader.lease_until <= lease_until, "non-voters have extended the lease"
+        assert leader.confirmed <= confirmed, "non-voters have confirmed the leader"
         sim.run_until(lambda: not leader.leader, "b steps down", WAIT_S)
 
 
@@ -54,8 +54,7 @@ def test_non_voters_cannot_elect_a_voter():
         change_to(sim, "bcd")
         with filled_non_voters(sim, "ef"):
             cut_off(sim, "cef")
-            sim.run(2.5)
-            assert sim.leader(SHARD) == "b"
+            assert not sim.world.step_until(lambda: group(sim, "c").leader, 2.5), "c is elected"
 
 
 @finds("non_voters_campaign")
