@@ -132,7 +132,7 @@ def respkv(sources: MetricSources) -> Fields:
         "secret_mistakes": "+".join(f"{option}/{kind}" for option, kind in secret_mistakes(config).items()),
         "overridden_credentials": "+".join(sources.access.overridden()),
         "standby_read_only": int(sources.standby.read_only is not None),
-        "sentinel_master": "" if sources.sentinel.master is None else sources.sentinel.master.node,
+        "sentinel_master": sources.sentinel_master(),
         "ready": int(problem is None),
         "not_ready_reason": problem or "",
         **sources.request_latency.info_fields(),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from respkv.config.live import Live
@@ -32,7 +32,6 @@ from respkv.server.metrics.request_latency import RequestLatency
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.traffic import Traffic
 from respkv.server.routing import SlotRouter
-from respkv.server.sentinel.records import SentinelRecords
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle
 from respkv.system.clock import Clock
@@ -68,7 +67,7 @@ class MetricSources:
     reported_version: ReportedVersion
     request_latency: RequestLatency
     router: SlotRouter
-    sentinel: SentinelRecords
+    sentinel_master: Callable[[], str]
     standby: StandbyGuard
     stats: Stats
     tracking: Tracking

@@ -78,8 +78,8 @@ class Sentinel(Service):
         user = User(settings.sentinel_username.encode()).changed([b"on"])
         self._user = user.with_password(settings.sentinel_password)
         self._selection = MasterSelection(router.node, *_announced_ports(settings))
-        self.records = SentinelRecords(settings.sentinel_master_name, router, endpoints, self._selection, clock)
-        self.replica_of = self.records.replica_of
+        self._records = SentinelRecords(settings.sentinel_master_name, router, endpoints, self._selection, clock)
+        self.replica_of = self._records.replica_of
         self._connections: dict[SentinelConnection, None] = {}  # oldest first
         self.capacity = ClientCapacity(config, self._connections, clock)
         self._published: object = None  # the state of the cluster when subscribers were last notified
@@ -91,7 +91,7 @@ class Sentinel(Service):
     def connect(self) -> SentinelConnection:
         """Returns the protocol object for a client that the Sentinel listener has accepted."""
         session = Session(cluster_view=False, user=self._user, authenticated=self._user.open)
-        client = SentinelClient(session, self.records, self._version, self._access, self._fail_over)
+        client = SentinelClient(session, self._records, self._version, self._access, self._fail_over)
         return SentinelConnection(self, client)
 
     @property
@@ -127,7 +127,7 @@ class Sentinel(Service):
         elif isinstance(message, Replaced):
             self._is_replaced = True
         else:  # subscribers are told at the next refresh, because a status with new ports may follow
-            self.records.hosts[peer] = message.host
+            self._records.hosts[peer] = message.host
 
     def link_up(self, _peer: str) -> None:
         self.refresh()
@@ -137,6 +137,10 @@ class Sentinel(Service):
         self.refresh()
 
     # -- master selection
+
+    def master_node(self) -> str:
+        """Returns the node that this one names as the master; empty if it names none."""
+        return "" if self._records.master is None else self._records.master.node
 
     def refresh(self) -> None:
         """Selects the master again, and tells peers and subscribers what has changed."""
@@ -151,18 +155,18 @@ class Sentinel(Service):
         """Executes SENTINEL FAILOVER. Raises RespError unless this node now names another master."""
         if self._user.open and not self._access.open:
             raise RespError("NOPERM SENTINEL FAILOVER disconnects clients, so it needs a login; set sentinel-password")
-        if (old := self.records.master) is None:
+        if (old := self._records.master) is None:
             raise RespError("NOGOODSLAVE this node is not ready; ask another Sentinel port")
         if self._selection.fail_over():
             self.refresh()
-        if (new := self.records.master) is None or new.node == old.node:
+        if (new := self._records.master) is None or new.node == old.node:
             remedy = "" if old.node == self._router.node else " here; ask the Sentinel port of the master"
             raise RespError(f"NOGOODSLAVE No suitable replica to promote{remedy}")
         self._messenger.send(old.node, Replaced(0))
 
     def _attract_leader(self) -> None:
         """Makes the master the preferred leader of the only shard, so that its clients' commands need no forwarding."""
-        master = self.records.master
+        master = self._records.master
         node = None if master is None or self._router.only_handle is None else master.node
         # A master of release 0.9.0 would return leadership each time.
         if node is not None and not self._messenger.can_send(node, Replaced):
@@ -176,7 +180,7 @@ class Sentinel(Service):
             host = announced_address(settings.replica_announce_ip)
         except ValueError:  # the option takes any text, as in Redis, but a peer would close its link
             host = ""
-        self.records.hosts[self._router.node] = host
+        self._records.hosts[self._router.node] = host
         self._host.set(AnnouncedHost(0, host))
         self._selection.set_ports(*_announced_ports(settings))
 
@@ -190,16 +194,16 @@ class Sentinel(Service):
         self._status.set(self._selection.status)
 
     def _set_master(self, master: Candidate | None) -> None:
-        if master != self.records.master:
+        if master != self._records.master:
             log.info("sentinel_master_changed", master=master.node if master is not None else None)
-            self.records.master = master
-        self.records.update_down_times()
+            self._records.master = master
+        self._records.update_down_times()
         # A new topology may give the nodes other addresses.
         ports = [
             (each.sentinel_port, each.data_port) for each in (self._selection.status, *self._selection.peers.values())
         ]
-        addresses = (self._router.topology.epoch, dict(self.records.hosts), ports)
-        state = (master, addresses, set(self.records.down_since_ms))
+        addresses = (self._router.topology.epoch, dict(self._records.hosts), ports)
+        state = (master, addresses, set(self._records.down_since_ms))
         if state != self._published:
             self._published = state
             for connection in list(self._connections):
@@ -244,7 +248,7 @@ class Sentinel(Service):
             return
         self._is_running = False
         self._update_status(is_ready=False)
-        if self.records.master is not None:
+        if self._records.master is not None:
             self._set_master(self._selection.master)
         for connection in list(self._connections):
             connection.transport.close()
