@@ -93,7 +93,7 @@ def test_the_last_shard_is_validated_if_another_has_replied_after_it():
 
 
 def test_a_read_with_one_remote_shard_validates_only_the_local_one():
-    with three_shards() as sim:
+    with three_shards(read_mode="lease") as sim:
         requests = sim.record(READ, sources="b")
         assert sim.call("b", f"EXISTS {X2} {X1}") == 2
         assert len(requests) == 1
