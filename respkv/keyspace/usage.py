@@ -105,6 +105,17 @@ class Usage:
 
         return noted
 
+    def recording_hits(self, get_cached: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+        """Works like `recording_uses` for a lookup in the read cache."""
+
+        def noted(key: bytes) -> Any:
+            value = get_cached(key)
+            if value is not None:
+                self.note(key)
+            return value
+
+        return noted
+
     def advance(self, now_ms: int) -> None:
         self.now_ms = now_ms
 

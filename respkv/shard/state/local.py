@@ -94,8 +94,9 @@ class LocalState:
             return
         if usage is None:
             self.get_plain, self.get_cached = machine.get_plain, machine.cache.get_cached
-        else:  # a cache hit would not be counted as an access
+        else:
             self.get_plain = usage.recording_uses(machine.get_plain)
+            self.get_cached = usage.recording_hits(machine.cache.get_cached)
         if machine.locks.are_held:
             self._bypass_locked_keys(machine.locks.covers)
 

@@ -49,7 +49,7 @@ def test_eviction_counts_the_memory_that_a_victims_pages_will_free(sim: Sim, wir
     for key in (b"a", b"b", b"c", b"d"):
         add(wire, key, 100_000)
     full = used(wire, "keys")
-    wire([b"CONFIG", b"SET", b"maxmemory-policy", b"allkeys-random", b"maxmemory", b"%d" % (0.95 * full)])
+    wire(f"CONFIG SET maxmemory-policy allkeys-random maxmemory {int(0.95 * full)} max-data-bytes 0")
     sim.run_until(lambda: used(wire, "keys") < 0.8 * full)
     sim.run(0.5)
     assert wire("DBSIZE") == 3
