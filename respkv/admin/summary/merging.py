@@ -83,13 +83,14 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
     shortages = advice.rejected_writes(nodes, leaders) + [advice.degraded_node(node) for node in nodes if node.degraded]
     backup = _backup(nodes)
     lagging = advice.catching_up(shards)
-    warnings = wrong_data + outages + shortages + lagging + advice.impaired_search(nodes) + links
+    scripts = advice.long_scripts(nodes)
+    warnings = wrong_data + outages + scripts + shortages + lagging + advice.impaired_search(nodes) + links
     warnings += advice.outdated_backup(backup) + advice.expiring_certificates(nodes) + advice.rejected_tls_files(nodes)
     notes, round_trips = advice.gathering(nodes, shards, leaders.get(0))
     warnings += advice.unsynced_writes(nodes) + settings + idle + zones + round_trips + advice.time_ahead(shards)
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
-        healthy=serves and not wrong_data and not isolated and not lagging,
+        healthy=serves and not wrong_data and not isolated and not lagging and not scripts,
         cluster=_cluster(nodes, newest),
         change=None if change is None else _change(change),
         backup=backup,

@@ -22,13 +22,14 @@
 | `lost_keys`                   | those of them that are unreadable on every voter                                   |
 | `prepared`, `prepared_ms`     | 1 if it awaits the outcome of a cross-shard transaction, and for how long it has   |
 | `rejects`                     | the resources for lack of which this node rejects writes to the shard              |
+| `long_script`, `script_ms`    | script or function, if one blocks the writes for long, and its running time        |
 | `time_ahead_ms`               | how far shard time is ahead of the time of day, rounded to seconds; normally 0     |
 | `lag`, `lag_<node>`           | on a leader, the entries not yet acknowledged by the slowest and by each follower  |
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from respkv.cluster.comparison import ComparisonReport
 from respkv.config.advice import secret_mistakes
@@ -44,6 +45,7 @@ from respkv.shard.replica.replica import Replica
 from respkv.storage.engine import Statistics
 
 Fields = dict[str, Any]
+_LONG_SCRIPT_S: Final = 5  # with a higher busy-reply-threshold, writes wait instead of failing, which is no healthier
 
 
 def raft(sources: MetricSources) -> Fields:
@@ -84,6 +86,10 @@ def _replica_fields(replica: Replica) -> Fields:
         "rejects": "+".join(rejecting_resources(replica)),
         "time_ahead_ms": replica.machine.time.ahead_ms(),
     }
+    script = replica.machine.scripts.running
+    if script is not None and (replica.handle.restrictions["shard"] is not None or script.seconds >= _LONG_SCRIPT_S):
+        fields["long_script"] = "function" if script.is_function else "script"
+        fields["script_ms"] = int(script.seconds * 1000)
     lag = group.lag()
     if lag:
         fields["lag"] = max(lag.values())
