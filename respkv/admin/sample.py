@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Sequence
+from statistics import median
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -39,7 +40,8 @@ def sample_cluster(watcher: Watcher) -> dict[str, Any]:
     The result is JSON-compatible, and extends the summary that `respkv status --json` prints.
 
     Counters are cumulative; callers compute rates from the difference between two samples. A node's `commands` and
-    `by_command` leave out `MONITORING_COMMANDS`, whose calls are in `monitoring`.
+    `by_command` leave out `MONITORING_COMMANDS`, whose calls are in `monitoring`. `omissions` says what the user's
+    permissions hide. `time` is when the counters were read, which is seconds ago if a node has not responded.
     """
     nodes = watcher.gather(SLOWLOG_ENTRIES)
     if not all(node.error for node in nodes):  # otherwise the first error is that of the address that was asked for
@@ -48,12 +50,24 @@ def sample_cluster(watcher: Watcher) -> dict[str, Any]:
     slow = [_slow(node, entry) for node in nodes for entry in node.slow]
     data: dict[str, Any] = msgspec.to_builtins(summary)
     return data | {
-        "time": time.time(),
+        "time": median([node.reported_at for node in nodes if not node.error] or [time.time()]),
         "latency": _latency(nodes),
         "busiest": busiest(nodes),
+        "omissions": _omissions(nodes),
         "nodes": [_node(*each) for each in zip(nodes, summary.nodes, strict=True)],
         "slow": sorted(slow, key=lambda entry: -entry["time"])[:SLOWLOG_ENTRIES],
     }
+
+
+def _omissions(nodes: Sequence[NodeStatus]) -> list[str]:
+    found = []
+    members = {member.id for node in nodes if node.membership is not None for member in node.membership.nodes}
+    unasked = sorted(members - {node.node for node in nodes}, key=node_order)
+    if unasked and not any(node.cluster_nodes for node in nodes):
+        found.append(f"all figures leave out {', '.join(unasked)}, because this user may not run CLUSTER NODES")
+    if any(node.hides_slow for node in nodes):
+        found.append("slow commands are not shown, because this user may not run SLOWLOG GET")
+    return found
 
 
 def _node(node: NodeStatus, summary: NodeSummary) -> dict[str, Any]:

@@ -192,7 +192,7 @@ def _notices(now: dict[str, Any]) -> list[Text]:
         if problem := node["error"] or node["not_ready"]:
             lines.append(cell(message(f"{node['node']}: {problem}"), "red"))
     lines += [cell(f"{name}: {describe_downtime(since)}", "red") for name, since in now["down_since"].items()]
-    lines += [cell(message(f"note: {note}")) for note in (*now["notes"], *now["busiest"]["notes"])]
+    lines += [cell(message(f"note: {note}")) for note in (*now["notes"], *now["omissions"], *now["busiest"]["notes"])]
     return lines + [cell(message(f"warning: {warning}"), "yellow") for warning in now["warnings"]]
 
 

@@ -9,21 +9,24 @@ import subprocess
 import sys
 from base64 import b64encode
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from http.client import HTTPConnection, HTTPResponse
-from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import redis
 
 import respkv
 from respkv.admin.client import Address
-from respkv.admin.overview import Watcher
+from respkv.admin.overview import NodeStatus, Watcher
 from respkv.admin.sample import sample_cluster
 from respkv.cli.top import _command_deltas
 from tests.scenarios.server.archiver import report
-from tests.support.cluster import ROOT, START_S, TestCluster, free_ports, running_cluster
-from tests.support.running import embedded_server
+from tests.support.browser import PROXY_HOST, Browser, running_browser
+from tests.support.cluster import ROOT, START_S, NodeProcess, TestCluster, free_ports, wait_until
+from tests.support.running import embedded_server, stable_cluster
 
 pytestmark = pytest.mark.campaign
 
@@ -84,7 +87,7 @@ def test_the_overview_describes_the_cluster(site: Site, client: redis.Redis) -> 
     assert node["by_command"]["set"]["calls"] >= 1
     slow = [entry["command"] for entry in seen["slow"]]
     assert f"SET {HOSTILE} 1" in slow
-    assert "INFO everything" not in slow  # the dashboard's own command
+    assert not any(each.startswith("INFO everything") for each in slow)  # the dashboard's own command
 
 
 def test_without_a_password_only_local_host_names_are_accepted(site: Site) -> None:
@@ -115,77 +118,225 @@ def test_users_see_only_what_their_permissions_allow(site: Site, client: redis.R
         client.execute_command("ACL SETUSER default nopass")
 
 
-needs_chromium = pytest.mark.skipif(shutil.which("chromium") is None, reason="needs chromium")
+@pytest.fixture(scope="module")
+def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    if shutil.which("chromium") is None:
+        pytest.skip("needs chromium")
+    with running_browser(tmp_path_factory.mktemp("profile")) as browser:
+        yield browser
 
 
-def rendered(port: int, profile: Path, host: str = "127.0.0.1") -> str:
-    """Returns the dashboard's HTML after Chromium has run its script for a few refreshes."""
-    command = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
-    command += ["--disable-background-networking", f"--user-data-dir={profile}", "--virtual-time-budget=5000"]
-    command += [
-        f"--host-resolver-rules=MAP {host} 127.0.0.1",
-        "--no-proxy-server",
-        "--dump-dom",
-        f"http://{host}:{port}/",
-    ]
-    return subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=True).stdout
+@pytest.fixture
+def browser(chromium: Browser) -> Iterator[Browser]:
+    yield chromium
+    chromium.open("about:blank")
 
 
-@needs_chromium
-def test_a_browser_behind_a_plain_proxy_on_the_nodes_machine_asks_for_no_password(tmp_path: Path) -> None:
+@contextmanager
+def opened(browser: Browser, *, width: int = 1200, **options: Any) -> Iterator[redis.Redis]:
+    """Opens the dashboard of a new server, and yields a client of that."""
+    port = free_ports(1)
+    with embedded_server(metrics_port=port, **options) as server, server.client() as client:
+        browser.open(f"http://127.0.0.1:{port}/", width)
+        yield client
+
+
+def wait_for_refresh(browser: Browser) -> None:
+    last = browser.evaluate("before.time")
+    wait_until(lambda: browser.evaluate("before.time") > last, "the page has a new sample")
+
+
+def test_a_browser_behind_a_plain_proxy_on_the_nodes_machine_asks_for_no_password(browser: Browser) -> None:
     port = free_ports(1)
     with embedded_server(metrics_port=port, requirepass="secret"):
-        assert ">a login needs https:// or localhost<" in rendered(port, tmp_path, "proxy.test")
+        browser.open(f"http://{PROXY_HOST}:{port}/")
+        browser.wait_for("#state", "a login needs https:// or localhost")
+        assert not browser.login_boxes
 
 
-@needs_chromium
-def test_a_browser_shows_cross_shard_rates_if_there_are_several_shards(tmp_path: Path) -> None:
-    port = free_ports(1)
-    with running_cluster(tmp_path / "data", nodes=1, shards=2, METRICS_PORT=str(port)):
-        page = rendered(port, tmp_path / "profile")
-    assert "<section><h2>Cross-shard transactions</h2>" in page
-    assert "<th>slots</th><th>commands/s</th>" in page
-    assert page.count("<td>8,192</td><td>0</td>") == 2
-    assert "<th>lock waits/s</th></tr><tr><td>0.0 %</td><td>0</td><td>0</td><td>0.0</td><td>0</td></tr>" in page
+def test_the_login_box_waits_and_stays_closed_when_cancelled(browser: Browser) -> None:
+    def pass_a_minute() -> None:
+        browser.evaluate("timeouts.splice(0).forEach(each => each.abort()); new Promise(r => setTimeout(r, 1200))")
+
+    def wait_for_box(count: int) -> None:
+        wait_until(lambda: browser.text("#state") and len(browser.login_boxes) == count, "the browser asks for a login")
+
+    controlled = (
+        "var timeouts = []; AbortSignal.timeout = () => (timeouts.unshift(new AbortController()), timeouts[0].signal)"
+    )
+    browser.call("Page.enable")
+    script = browser.call("Page.addScriptToEvaluateOnNewDocument", source=controlled)
+    with opened(browser, requirepass="secret"):
+        wait_for_box(1)
+        browser.call("Page.removeScriptToEvaluateOnNewDocument", **script)
+        pass_a_minute()
+        assert (browser.text("#state"), len(browser.login_boxes)) == ("waiting for a login", 1)
+        browser.answer_login()
+        browser.wait_for("#state", "not logged in")
+        pass_a_minute()
+        assert (browser.text("#login"), len(browser.login_boxes)) == ("Log in", 1)
+        browser.evaluate("document.getElementById('login').click()")
+        wait_for_box(2)
+        pass_a_minute()
+        browser.answer_login("default", "secret")
+        browser.wait_for("#state", ", healthy")
+        wait_for_refresh(browser)
+        assert (browser.text("#login"), len(browser.login_boxes)) == ("", 2)
 
 
-@needs_chromium
-def test_a_browser_renders_the_page_and_executes_no_user_content(
-    site: Site, client: redis.Redis, tmp_path: Path
-) -> None:
-    client.set(HOSTILE, "1")
-    client.config_set("slowlog-log-slower-than", -1)  # keeps the entry among the newest
-    page = rendered(site.port, tmp_path)
-    assert '<section hidden=""><h2>Cross-shard transactions</h2>' in page
-    assert "<th>of lookups</th>" in page
-    assert re.findall(r"<h2>(.*?)</h2><div class=.value", page)[:2] == ["Read latency", "Write latency"]
-    assert '<section hidden=""><h2>Search indexes</h2>' in page
-    assert "1 node, 1 shard, healthy" in page
-    assert "&lt;img src=x onerror=" in page
-    assert "<img" not in page
-    assert "<title>respkv</title>" in page
+@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+def test_a_browser_warns_of_an_endless_script(browser: Browser, command: str) -> None:
+    with opened(browser, busy_reply_threshold=50) as client, ThreadPoolExecutor(1) as pool:
+        browser.wait_for("#state", ", healthy")
+        script = pool.submit(client.execute_command, command, "while true do end", 0)
+        try:
+            browser.wait_for("#notices", "SCRIPT KILL")
+            assert "not healthy" in browser.text("#state")
+        finally:
+            client.script_kill()
+        assert "killed" in str(script.exception())
+        browser.wait_for("#state", ", healthy")
 
 
-@needs_chromium
-def test_a_browser_shows_the_age_and_the_problem_of_the_backup(tmp_path: Path) -> None:
-    port = free_ports(1)
-    with embedded_server(metrics_port=port) as server, server.client() as client:
+def test_a_selected_slow_command_outlasts_refreshes(browser: Browser) -> None:
+    def mouse(kind: str, x: float) -> None:
+        browser.call("Input.dispatchMouseEvent", type=kind, x=x, y=box["y"] + 12, button="left", clickCount=1)
+
+    with opened(browser, slowlog_log_slower_than=0) as client:
+        client.set("first", "1")
+        browser.wait_for("#slow", "SET first 1")
+        cell = "[...document.querySelectorAll('#slow td')].find(each => each.textContent == 'SET first 1')"
+        wait_for_refresh(browser)
+        box = browser.evaluate(f"{cell}.scrollIntoView(); {cell}.getBoundingClientRect().toJSON()")
+        mouse("mousePressed", box["left"] + 2)
+        client.set("second", "2")
+        browser.wait_for("#paused", "not updated")
+        mouse("mouseMoved", box["right"] - 2)
+        mouse("mouseReleased", box["right"] - 2)
+        wait_for_refresh(browser)
+        assert browser.evaluate("getSelection().toString()") == "SET first 1"
+        browser.evaluate("getSelection().empty()")
+        browser.wait_for("#slow", "SET second 2")
+        assert not browser.text("#paused")
+
+
+def test_a_phone_shows_names_and_states_without_scrolling_sideways(browser: Browser) -> None:
+    with opened(browser, width=360, slowlog_log_slower_than=0) as client:
+        client.set("k" * 200, "v")
+        browser.wait_for("#slow", "kkkk")
+        assert browser.text("#nodes tr + tr").startswith("n1 up ")
+        for selector in ("#nodes td.good", "#slow td.wide", "#busiest-keys", "#state", "html"):
+            assert browser.evaluate(f"document.querySelector({selector!r}).getBoundingClientRect().right") <= 360
+
+
+def test_a_browser_shows_the_number_of_keys_and_the_scale_of_a_chart(browser: Browser) -> None:
+    with opened(browser) as client:
+        client.set("a", "1")
+        client.hset("in several records", mapping={f"field {i}": "v" * 100 for i in range(2000)})
+        client.execute_command("ACL SETUSER stored")
+        browser.wait_for("#state", "1 node, 1 shard, 2 keys, healthy")
+        assert re.fullmatch(r"[\d.]+ [MG]B 0 \d+ s ago now", browser.text("#memory-chart .chart"))
+
+
+def test_a_browser_shows_the_busiest_and_executes_no_user_content(browser: Browser) -> None:
+    def shows_load() -> bool:
+        for _ in range(200):
+            client.get(HOSTILE)
+        return HOSTILE in browser.text("#busiest-keys") and "<img/src=x> default@" in browser.text("#busiest-clients")
+
+    with opened(browser, slowlog_log_slower_than=0) as client:
+        client.client_setname("<img/src=x>")
+        wait_until(shows_load, "the page shows the key and the client")
+        assert "default" in browser.text("#busiest-users")
+        browser.wait_for("#slow", f"GET {HOSTILE}")
+        assert browser.evaluate("[document.images.length, document.title]") == [0, "respkv"]
+        assert browser.text("#charts").startswith("Read latency")
+        assert browser.text("#cross-shard") == browser.text("#search") == ""
+        assert browser.evaluate("document.getElementById('cold-reads').textContent.includes('of lookups')")
+
+
+def test_a_browser_shows_the_age_and_the_problem_of_the_backup(browser: Browser) -> None:
+    with opened(browser) as client:
         client.execute_command(*report(restorable_ms=1000, problem=HOSTILE))
-        page = rendered(port, tmp_path)
-    assert '<span id="backup">backup: the newest restorable point is ' in page
-    assert "days old, and the archiver is failing (&lt;img " in page
+        browser.wait_for("#backup", "backup: the newest restorable point is ")
+        assert "days old, and the archiver is failing (<img " in browser.text("#notices")
 
 
-@needs_chromium
-def test_a_browser_shows_the_search_indexes(tmp_path: Path) -> None:
-    port = free_ports(1)
-    with embedded_server(metrics_port=port) as server, server.client() as client:
+def test_a_browser_shows_the_search_indexes(browser: Browser) -> None:
+    with opened(browser) as client:
         client.execute_command("FT.CREATE docs SCHEMA color TAG")
         client.hset("a", "color", "red")
         client.execute_command("FT.SEARCH docs *")
-        page = rendered(port, tmp_path)
-    assert "<section><h2>Search indexes</h2>" in page
-    assert '<td>n1</td><td>1</td><td class="good">ready</td><td>1</td>' in page
+        browser.wait_for("#search", "n1 1 ready 1 ")
+
+
+@pytest.fixture(scope="module")
+def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
+    """Three nodes with two shards, of which n2 has a dashboard."""
+    with stable_cluster(tmp_path_factory.mktemp("watched"), shards=2, start=False) as cluster:
+        cluster["n2"].options = cluster["n2"].options | {"METRICS_PORT": str(free_ports(1))}
+        cluster.start()
+        yield cluster
+
+
+def url_of(cluster: TestCluster) -> str:
+    return f"http://127.0.0.1:{cluster['n2'].options['METRICS_PORT']}/"
+
+
+@contextmanager
+def frozen(node: NodeProcess) -> Iterator[None]:
+    node.freeze()
+    try:
+        yield
+    finally:
+        node.thaw()
+
+
+def test_a_browser_shows_cross_shard_rates_if_there_are_several_shards(browser: Browser, watched: TestCluster) -> None:
+    browser.open(url_of(watched))
+    browser.wait_for("#cross-shard", "lock waits/s 0.0 % 0 0 0.0 0")
+    assert browser.text("#shards").count(" 8,192 ") == 2
+
+
+def test_a_browser_names_its_frozen_node_and_the_age_of_the_data(browser: Browser, watched: TestCluster) -> None:
+    browser.open(url_of(watched))
+    browser.wait_for("#state", ", healthy")
+    browser.evaluate("AbortSignal.timeout = (real => ms => real(ms < TIMEOUT_MS ? ms : 1e9))(AbortSignal.timeout); 0")
+    wait_for_refresh(browser)  # from now on, a poll never times out
+    with frozen(watched["n2"]):
+        state = browser.wait_for("#state", "n2 is not responding")
+        assert re.fullmatch(r"n2 is not responding; the data is \d+ s old", state)
+    browser.wait_for("#state", ", healthy")
+
+
+def test_six_viewers_see_that_another_node_is_frozen(browser: Browser, watched: TestCluster) -> None:
+    def state_of_n3(user: str) -> str:
+        response = Site(None, int(watched["n2"].options["METRICS_PORT"])).get("/overview", user)
+        assert response.status == 200
+        return json.load(response)["nodes"][2]["state"]
+
+    for i in range(5):
+        watched["n1"].call("ACL", "SETUSER", f"viewer{i}", "on", ">v", "+info", "+cluster")
+    wait_until(lambda: b"viewer4" in watched["n2"].call("ACL", "USERS"), "n2 knows the users")
+    browser.open(url_of(watched))
+    with frozen(watched["n3"]), ThreadPoolExecutor(6) as pool:
+        assert "up" not in list(pool.map(state_of_n3, ["", *(f"viewer{i}:v" for i in range(5))]))
+        browser.wait_for("#state", "1 node unreachable")
+
+
+def test_a_restricted_user_is_told_what_is_left_out(browser: Browser, watched: TestCluster) -> None:
+    with watched["n2"].client() as admin:
+        admin.execute_command("ACL SETUSER narrow on >n +info")
+        admin.execute_command("ACL SETUSER default resetpass >secret")
+        try:
+            browser.open(url_of(watched))
+            wait_until(lambda: browser.text("#state") and browser.login_boxes, "the browser asks for a login")
+            browser.answer_login("narrow", "n")
+            browser.wait_for("#state", "partial view")
+            assert "leave out n1, n3, because this user may not run CLUSTER NODES" in browser.text("#notices")
+            assert "may not run SLOWLOG GET" in browser.text("#notices")
+        finally:
+            admin.execute_command("ACL SETUSER default nopass")
 
 
 def test_a_returning_node_causes_no_spike_in_command_rates() -> None:
@@ -200,9 +351,14 @@ def test_a_returning_node_causes_no_spike_in_command_rates() -> None:
     assert _command_deltas(seen(2, error="no answer"), seen(1)) == {}
 
 
-def test_all_nodes_are_listed_with_the_port_of_the_same_view(cluster: TestCluster) -> None:
-    seen = sample_cluster(Watcher(Address(cluster.nodes[1].host, cluster.nodes[1].port)))
+def test_a_sample_has_the_time_of_its_counters_even_if_it_has_waited_for_a_node() -> None:
+    nodes = [NodeStatus("n1:1", "n1", reported_at=10.0), NodeStatus("n2:1", "n2", "no answer", reported_at=12.0)]
+    assert sample_cluster(Mock(gather=lambda _: nodes))["time"] == 10.0
+
+
+def test_all_nodes_are_listed_with_the_port_of_the_same_view(watched: TestCluster) -> None:
+    seen = sample_cluster(Watcher(Address(watched.nodes[1].host, watched.nodes[1].port)))
     addresses = {node["address"] for node in seen["nodes"]}
-    assert addresses == {f"{node.host}:{node.port}" for node in cluster.nodes}
+    assert addresses == {f"{node.host}:{node.port}" for node in watched.nodes}
     shown = {node["client_address"] for node in seen["nodes"]}
-    assert shown == {f"{node.host}:{node.port}" for node in cluster.nodes}
+    assert shown == {f"{node.host}:{node.port}" for node in watched.nodes}

@@ -5,6 +5,9 @@ dashboard shows only what the user's ACL rules allow. That scheme sends the pass
 asked for one only over HTTPS or on this machine, where a tunnel or a TLS proxy may end. A header such as
 `X-Forwarded-Proto` does not count: a proxy on another machine would still forward the password in clear text.
 
+A browser closes its login box when the request that opened it times out. The page's polls, which have a timeout, are
+therefore marked with `X-Requested-With` and get no challenge. The page logs in with a request that has neither.
+
 Without a password, a request over loopback must name this machine in its `Host` header. Otherwise any web page could
 read the slow log, with its keys and values, by resolving its own domain to 127.0.0.1 (DNS rebinding).
 """
@@ -13,9 +16,8 @@ from __future__ import annotations
 
 import json
 import socket
-import threading
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from hashlib import sha256
 from importlib.resources import files
@@ -24,7 +26,7 @@ from urllib.parse import urlsplit
 
 from respkv.address import is_loopback
 from respkv.admin.client import Address
-from respkv.admin.concurrency import SAMPLES_MAX
+from respkv.admin.dashboard.samples import Sample, SharedSamples, TooManyVisitors
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
 from respkv.config import ConfigError
@@ -54,6 +56,8 @@ def with_dashboard(
     remote_refusal: Callable[[bool], str | None],
     has_password: Callable[[], bool],
     addresses: Callable[[], list[Address]],
+    name: str,
+    connections_max: Callable[[], int],
 ) -> _App:
     """Returns a WSGI application that serves the dashboard and passes every other request to `metrics`.
 
@@ -63,9 +67,11 @@ def with_dashboard(
         remote_refusal: returns why a visitor from another machine is not served, or None. It is told if they use HTTPS.
         has_password: whether the default user needs a password.
         addresses: returns the addresses at which to query this node, in order of preference. Raises ConfigError.
+        name: this node's id.
+        connections_max: returns the port's limit on connections. Visitors leave half of them to probes and scrapes.
     """
     page = (files(__package__) / "page.html").read_text()
-    samples = threading.Semaphore(SAMPLES_MAX)
+    samples = SharedSamples(_sample, lambda: connections_max() // 2)
     security_headers = [
         ("Content-Security-Policy", _policy(page)),
         ("Cache-Control", "no-store"),
@@ -92,35 +98,36 @@ def with_dashboard(
             return respond(start, "200 OK", "text/html", page)
         if not is_local and (refusal := remote_refusal(is_https)):
             return respond(start, "403 Forbidden", "text/plain", refusal)
-        if not samples.acquire(blocking=False):  # waiting requests would take the connections that probes need
-            return respond(start, "503 Service Unavailable", "text/plain", "the dashboard is busy with other visitors")
         try:
-            sample = _sample([_as_user(each, authorization) for each in addresses()])
+            sample = samples.get(tuple(_as_user(each, authorization) for each in addresses()))
+        except TooManyVisitors:
+            return respond(start, "503 Service Unavailable", "text/plain", "the dashboard is busy with other visitors")
         except ConfigError as problem:
             return respond(start, "503 Service Unavailable", "text/plain", f"{problem.option} is unusable: see the log")
-        finally:
-            samples.release()
         error = _failure(sample)
         if error.startswith(_AUTH_ERRORS):
             if not may_log_in:
                 return respond(start, "403 Forbidden", "text/plain", _CLEAR_TEXT)
-            login = "WWW-Authenticate", 'Basic realm="respkv"'
-            return respond(start, "401 Unauthorized", "text/plain", error, login)
-        sample["warnings"] = [complete(warning) for warning in sample["warnings"]]
-        sample["upgrade_advice"] = complete("every node supports a later cluster version: run `respkv change upgrade`")
-        return respond(start, "200 OK", "application/json", json.dumps(sample))
+            challenge = [] if "HTTP_X_REQUESTED_WITH" in environ else [("WWW-Authenticate", 'Basic realm="respkv"')]
+            return respond(start, "401 Unauthorized", "text/plain", error, *challenge)
+        shown = sample | {
+            "served_by": name,
+            "warnings": [complete(warning) for warning in sample["warnings"]],
+            "upgrade_advice": complete("every node supports a later cluster version: run `respkv change upgrade`"),
+        }
+        return respond(start, "200 OK", "application/json", json.dumps(shown))
 
     return app
 
 
-def _sample(addresses: list[Address]) -> dict[str, Any]:
+def _sample(addresses: Sequence[Address]) -> Sample:
     """Samples the cluster through the first of this node's addresses that responds."""
     sample = sample_cluster(Watcher(addresses[0]))
     error = _failure(sample)
     return _sample(addresses[1:]) if error and not error.startswith(_AUTH_ERRORS) and addresses[1:] else sample
 
 
-def _failure(sample: dict[str, Any]) -> str:
+def _failure(sample: Sample) -> str:
     """Returns the error of this node if no node has responded, and otherwise an empty string."""
     errors: list[str] = [node["error"] for node in sample["nodes"]]
     return errors[0] if all(errors) else ""

@@ -74,6 +74,17 @@ def awaited_outcomes(shards: Sequence[ShardSummary]) -> list[str]:
     ]
 
 
+def long_scripts(nodes: Sequence[NodeStatus]) -> list[str]:
+    return [
+        f"shard {shard} accepts no writes, because a {kind} has run on {node.node} for"
+        f" {duration(int(values['script_ms']) // 1000)}: wait, or end it with `respkv shell {kind.upper()} KILL`,"
+        " which discards its writes"
+        for node in nodes
+        for shard, values in node.shards.items()
+        if (kind := values.get("long_script"))
+    ]
+
+
 def time_ahead(shards: Sequence[ShardSummary]) -> list[str]:
     ahead_s = {shard.shard: shard.time_ahead_ms // 1000 for shard in shards if shard.time_ahead_ms}
     if not ahead_s:

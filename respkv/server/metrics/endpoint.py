@@ -90,6 +90,8 @@ class Endpoint:
             remote_refusal=lambda is_https: remote_refusal(sources.access, sources.config.config, is_https=is_https),
             has_password=lambda: not sources.access.without_password,
             addresses=lambda: own_addresses(sources.config.config, has_peers=len(sources.router.topology.nodes) > 1),
+            name=sources.node,
+            connections_max=connections_max,
         )
         self._app = with_probes(dashboard, loop, sources.readiness)
         self._connections_max = connections_max

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -9,11 +12,15 @@ import pytest
 from respkv.admin.client import Address
 from respkv.admin.concurrency import SAMPLES_MAX
 from respkv.admin.dashboard import with_dashboard
+from respkv.admin.dashboard.samples import SharedSamples, TooManyVisitors
 from respkv.config import Config
 from respkv.server.auth.access import Access
 from respkv.server.metrics.endpoint import own_addresses, remote_refusal
 from tests.support.certificates import Authority
 from tests.support.clock import stopped_clock
+from tests.support.cluster import wait_until
+
+dashboard = partial(with_dashboard, name="n1", connections_max=lambda: 8)
 
 
 @pytest.mark.parametrize(
@@ -33,7 +40,7 @@ def test_a_remote_visitor_needs_whatever_would_authenticate_a_client(options, st
     )
     config = Config(**{"bind": "0.0.0.0", "protected_mode": False} | options)
     access, node, statuses = Access.without_clients(config, stopped_clock()), Address("127.0.0.1", config.port), []
-    app = with_dashboard(
+    app = dashboard(
         None, node, lambda https: remote_refusal(access, config, is_https=https), lambda: False, lambda: [node]
     )
     app({"PATH_INFO": "/overview", "REMOTE_ADDR": "192.0.2.1"}, lambda line, _headers: statuses.append(line[:3]))
@@ -45,7 +52,7 @@ def test_a_visitor_is_asked_to_log_in_only_if_no_node_responds(errors, status, m
     sample = {"nodes": [{"error": each} for each in errors], "warnings": []}
     monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", lambda _watcher: sample)
     node, statuses = Address("127.0.0.1", 6379), []
-    app = with_dashboard(None, node, lambda _: None, lambda: True, lambda: [node])
+    app = dashboard(None, node, lambda _: None, lambda: True, lambda: [node])
     app({"PATH_INFO": "/overview", "REMOTE_ADDR": "127.0.0.1"}, lambda line, _headers: statuses.append(line[:3]))
     assert statuses == [status]
 
@@ -59,10 +66,10 @@ def status_of(monkeypatch: pytest.MonkeyPatch, request: dict[str, str], error: s
     sample = {"nodes": [{"error": error}], "warnings": []}
     monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", lambda _watcher: sample)
     node, responses = Address("127.0.0.1", 6379), []
-    app = with_dashboard(lambda _, start: start("200", []), node, lambda _: None, lambda: has_password, lambda: [node])
+    app = dashboard(lambda _, start: start("200", []), node, lambda _: None, lambda: has_password, lambda: [node])
     app({"PATH_INFO": "/overview"} | request, lambda line, headers: responses.append((line[:3], dict(headers))))
     [(status, headers)] = responses
-    assert ("WWW-Authenticate" in headers) == (status == "401")
+    assert ("WWW-Authenticate" in headers) == (status == "401" and "HTTP_X_REQUESTED_WITH" not in request)
     return status
 
 
@@ -75,6 +82,7 @@ def status_of(monkeypatch: pytest.MonkeyPatch, request: dict[str, str], error: s
         ({"HTTP_HOST": "localhost"}, "403"),
         ({"HTTPS": "on"}, "401"),
         ({"REMOTE_ADDR": "::1"}, "401"),
+        ({"REMOTE_ADDR": "::1", "HTTP_X_REQUESTED_WITH": "fetch"}, "401"),
         ({"REMOTE_ADDR": REMOTE["SERVER_ADDR"]}, "401"),
         ({"PATH_INFO": "/metrics"}, "200"),
     ],
@@ -110,7 +118,7 @@ def test_a_failure_of_tls_never_sends_the_password_to_peers_in_clear_text(
     certificate, key = authority.issue("node", "localhost")
     config = Config(tls_cert_file=certificate, tls_key_file=key, tls_ca_cert_file=authority.file, **{option: 6380})
     node = Address("127.0.0.1", config.port)
-    app = with_dashboard(None, node, lambda _: None, lambda: True, lambda: own_addresses(config, has_peers=has_peers))
+    app = dashboard(None, node, lambda _: None, lambda: True, lambda: own_addresses(config, has_peers=has_peers))
     for _ in range(2):
         request = {"PATH_INFO": "/overview", "REMOTE_ADDR": "127.0.0.1"} | LOGIN
         app(request, lambda line, _headers: statuses.append(line[:3]))
@@ -119,15 +127,30 @@ def test_a_failure_of_tls_never_sends_the_password_to_peers_in_clear_text(
     assert statuses == ["200", "503" if has_peers else "200"]
 
 
-def test_only_a_few_samples_are_taken_at_a_time(monkeypatch) -> None:
-    node, statuses = Address("127.0.0.1", 6379), []
-    app = with_dashboard(None, node, lambda _: None, lambda: True, lambda: [node])
+@pytest.mark.parametrize("logins", [1, SAMPLES_MAX + 2])
+def test_visitors_share_a_sample_only_with_the_same_login_and_otherwise_take_turns(logins: int) -> None:
+    def take(addresses: tuple[Address, ...]) -> dict[str, str]:
+        taken.append(addresses)
+        may_end.wait()
+        return {"password": addresses[0].password}
 
-    def visit(_watcher: object = None) -> dict[str, object]:
-        app({"PATH_INFO": "/overview", "REMOTE_ADDR": "127.0.0.1"}, lambda line, _headers: statuses.append(line[:3]))
-        return {"nodes": [{"error": ""}], "warnings": []}
+    visitors = [(Address("127.0.0.1", 6379, str(i % logins)),) for i in range(SAMPLES_MAX + 2)]
+    samples, may_end, taken = SharedSamples(take, lambda: len(visitors)), threading.Event(), []
+    with ThreadPoolExecutor(len(visitors)) as pool:
+        results = pool.map(samples.get, visitors)
+        try:
+            wait_until(lambda: (samples._visitors, len(taken)) == (len(visitors), min(logins, SAMPLES_MAX)))
+            with pytest.raises(TooManyVisitors):
+                samples.get(visitors[0])
+        finally:
+            may_end.set()
+        assert [each["password"] for each in results] == [each.password for (each,) in visitors]
+    samples.get(visitors[0])
+    assert len(taken) == logins + 1
 
-    monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", visit)  # another visitor arrives during each sample
-    visit()
-    visit()
-    assert statuses == (["503"] + ["200"] * SAMPLES_MAX) * 2
+
+def test_a_failed_sample_leaves_nothing_behind() -> None:
+    samples = SharedSamples(lambda addresses: addresses[0], lambda: 1)
+    for _ in range(SAMPLES_MAX + 1):
+        with pytest.raises(IndexError):
+            samples.get(())
