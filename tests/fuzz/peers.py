@@ -10,8 +10,6 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
-
 from respkv.acl.user import User
 from respkv.cluster.topology import Node, Topology
 from respkv.fileio.checksum import crc32
@@ -40,13 +38,16 @@ from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.gaps import GapDetector
 from respkv.server.events.notify import Notifier
-from respkv.server.events.pubsub import UPDATE, Messaging
+from respkv.server.events.pubsub import Messaging
 from respkv.server.events.sequences import PushSequences
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
 from respkv.server.host.endpoints import ANNOUNCE, Endpoints
 from respkv.server.limits.eviction import SHARD_FULL, Evictor
 from respkv.server.limits.pause import Pause
+from respkv.server.metrics.forwarded_times import ForwardedTimes
+from respkv.server.metrics.stats import Stats
+from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.session.session import Session
 from respkv.server.session.subscriptions import CHANNEL, PATTERN
 from respkv.shard.pipeline.callers import Caller
@@ -60,6 +61,7 @@ from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import encode as encode_record
 from respkv.storage.record import encode_puts
 from respkv.tunables import DEFAULT_TUNABLES
+from tests.fuzz.server_messages import server_message
 from tests.fuzz.source import any_value, cut, mutate, mutate_value, some_bytes
 from tests.support.casks import CLEAR_RECORD
 from tests.support.clock import ManualTime, stopped_clock
@@ -443,31 +445,6 @@ class EventComponents:
         self.peer_messages.tick()
 
 
-def event_message(rng: Random) -> list[Any]:
-    """Generates a message of any kind that another node's server could send."""
-    key, mark = some_bytes(rng, 9), rng.choice((b"", b"mark"))
-    return rng.choice(
-        (
-            [peer_messages.PUBLISH, 0, 1, bool(rng.randrange(2)), b"c", some_bytes(rng)],
-            [peer_messages.PUBSUB_QUERY, 0, 1, rng.randrange(10), rng.choice(([], [b"c"], [b"*", b"c"]))],
-            [peer_messages.PUBSUB_QUERY, 0, 1, UPDATE, [msgspec.msgpack.encode([{key: rng.randrange(2)}] * 3)]],
-            [peer_messages.RESPONSE, 0, rng.randrange(3), [1, 2], [b"c"]],
-            [peer_messages.EVENT_SUBSCRIPTION, 0, rng.randrange(1 << 16), bool(rng.randrange(2))],
-            [peer_messages.EVENTS, 0, [[1 << rng.randrange(16), b"set", key]]],
-            [peer_messages.CHANGED, 0, rng.randrange(9), rng.randrange(2), bool(rng.randrange(2)), [[key, mark]]],
-            [peer_messages.DRAIN_LINKS, 0, 1],
-            [peer_messages.SEQUENCE_PART, 0, rng.randrange(2), 0, [[8, b"set", key]], [[key, mark]], False, None],
-            [peer_messages.SEQUENCE_PART, 0, rng.randrange(2), 1, [], [], False, [False, b"c", key]],
-            [peer_messages.DELIVER_SEQUENCE, 0, rng.randrange(2)],
-            [peer_messages.MESSAGE_NUMBERS, 0, {rng.choice(("n1", "n2", "n3")): rng.randrange(9)}],
-            [peer_messages.TERM_NOTICE, 0, *rng.choices(range(3), k=3), *rng.choices((False, True), k=2)],
-            [peer_messages.OWED_NOTICE, 0, rng.randrange(3), *rng.choices((False, True), k=2)],
-            [peer_messages.DROPPED, 0],
-            [peer_messages.PAUSE, 0, 1, rng.randrange(2), bool(rng.randrange(2))],
-        )
-    )
-
-
 class FuzzedNode(FakePeers):
     """A replica with its components, and the message validation that `respkv.node.node` performs."""
 
@@ -488,7 +465,11 @@ class FuzzedNode(FakePeers):
         self.shared_users = SharedUsers(Access.without_clients(config, clock), *roll)
         self.shared_users.start(self.replica)
         self.components = EventComponents(self.replica, self)
-        self.add(self.acks, self.evictor, self.endpoints, self.shared_users)
+        timekeeper = Timekeeper(Stats(clock), clock)
+        timekeeper.configure(config)
+        coordinator: Any = SimpleNamespace(sink_of=lambda *_: None)
+        times = ForwardedTimes([self.replica.handle], coordinator, self.messenger, timekeeper)
+        self.add(self.acks, self.evictor, self.endpoints, self.shared_users, times)
         self.handlers.register(raft_validation.SHAPES, self.replica.receive)
         self.handlers.register(messages.SHAPES, self.replica.handle.receive)
         self.replica.group.log.set_voter_status(voter_status)
@@ -589,7 +570,10 @@ def _exchange_messages(rng: Random, node: FuzzedNode) -> None:
         if kind > 1:
             valid = raft_message(rng, node.replica)
         else:
-            valid = event_message(rng) if kind else shard_message(rng, node.replica, node.requests())
+            requests = node.requests()
+            valid = (
+                decode(encode(server_message(rng, requests))) if kind else shard_message(rng, node.replica, requests)
+            )
         sent = decode(encode(mutate_value(rng, valid) if rng.randrange(2) else valid))
         if not sent or type(sent) is not list or type(sent[0]) is not int or len(sent) < 2 or sent[1] != 0:
             continue  # handled by the link and the node; see `frames_after_the_handshake`
