@@ -1,17 +1,20 @@
 """*Folding* replaces a chain with one base record of the same value.
 
 A delta leaves what it deletes or overwrites in the earlier records of its chain, which compaction must keep. The tree
-of a large sorted set also keeps a removed member for as long as that is the lower bound of a page. All replicas must
-have the same records, so the leader folds, and the log carries the result like any other write.
+of a large sorted set also keeps a removed member's score, and a prefix of it, for as long as they are a page's bound.
+All replicas must have the same records, so the leader folds, and the log carries the result like any other write.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator
 from heapq import nsmallest
+from math import inf
+from struct import Struct
 from typing import Final
 
-from respkv.keyspace.collections.pages import Page
+from respkv.keyspace.collections.pages import Bound, Page
 from respkv.keyspace.collections.rank_pages import Ranks
 from respkv.keyspace.collections.tree import Path, Root, TreeNode, count_items
 from respkv.keyspace.collections.values import Collection
@@ -22,7 +25,8 @@ from respkv.storage.engine import Reader
 
 EXAMINED_PAGES_MAX: Final = 1024
 FOLDED_PAGES_MAX: Final = 64
-_BY_SCORE: Final = 1  # the tree order whose bounds are members
+_BY_SCORE: Final = 1  # the tree order whose bounds come from members
+_SCORE: Final = Struct("<d")
 
 _Place = tuple[int, int, tuple[int, ...]]
 """A page's number, its tree order, and the index of the child to take at each level."""
@@ -51,19 +55,25 @@ def fold_keys(db: Db, keys: list[bytes]) -> list[int]:
     return [db.wait_for_engine().applied, db.now_ms]
 
 
-def fold_tree(db: Db, collection_id: bytes, first: int) -> int:
-    """Folds some pages of a large collection, from page number `first` on. Here 0 stands for the root.
+def fold_tree(db: Db, collection_id: bytes, cursor: list[bytes]) -> list[bytes]:
+    """Folds a part of a large collection. Returns the next `cursor`, which is empty at the start and at the end.
 
-    Returns the number at which to continue, or 0 at the end. Concurrent writes do not make it miss a page, because a
-    page keeps its number, and a new one gets a higher number.
+    Concurrent writes cannot make it miss anything. It first visits the bounds of a sorted set in their own order,
+    because splits and merges move them between pages; the cursor is then a score and a member prefix. Next it visits
+    the pages by number, 0 being the root: a page keeps its number, and a new one gets a higher number.
     """
     name = db.written.get(page_key(collection_id, 0), PAGES_BUCKET)
     if name is None or db.hidden.covers(name.value) or db.remove_expired(name.value):
-        return 0
+        return []
     value = _collection(db, name.value)
     if value is None or not isinstance(value.root, Root) or value.root.collection_id != collection_id:
-        return 0
-    return _Tree(db, value, value.root).fold(first)
+        return []
+    tree = _Tree(db, value, value.root)
+    if len(cursor) == 1 or value.root.type != SORTED_SET | TREE_FLAG:
+        number = tree.fold(int(cursor[0]) if len(cursor) == 1 else 0)
+        return [b"%d" % number] if number else []
+    bound = tree.renew_bounds((_SCORE.unpack(cursor[0])[0], cursor[1]) if cursor else (-inf, b""))
+    return [_SCORE.pack(bound[0]), bound[1]] if isinstance(bound, tuple) else [b"0"]
 
 
 def _collection(db: Db, key: bytes) -> Collection | None:
@@ -80,27 +90,52 @@ class _Tree:
         self._root = root
 
     def fold(self, first: int) -> int:
+        """Folds some pages from number `first` on. Returns the number at which to continue, or 0 at the end."""
         root, folded = self._root, 0
-        if not first:
-            is_changed = self._is_ranked(_BY_SCORE) and self._tighten(_BY_SCORE, ())
-            if is_changed or has_value_deltas(self._db.wait_for_engine(), root.key):
-                self._db.open_collection(root.key, self._value)
-                root.base_bytes = 0
+        if not first and has_value_deltas(self._db.wait_for_engine(), root.key):
+            self._rewrite(0, ())
         found = (place for order, top in enumerate(root.tops) for place in self._places(order, top, (), first))
         places = nsmallest(EXAMINED_PAGES_MAX, found)
         for number, order, steps in places:
             if folded == FOLDED_PAGES_MAX:
                 return number
-            is_changed = (
-                self._is_ranked(order) and len(steps) <= root.tops[order].height and self._tighten(order, steps)
-            )
-            if is_changed or has_value_deltas(self._db.wait_for_engine(), page_key(root.collection_id, number)):
-                self._open(order, steps).base_bytes = 0
+            if has_value_deltas(self._db.wait_for_engine(), page_key(root.collection_id, number)):
+                self._rewrite(order, steps)
                 folded += 1
         return places[-1][0] + 1 if len(places) == EXAMINED_PAGES_MAX else 0
 
-    def _is_ranked(self, order: int) -> bool:
-        return order == _BY_SCORE and self._root.type == SORTED_SET | TREE_FLAG
+    def renew_bounds(self, first: Bound) -> Bound | None:
+        """Renews the bounds above some leaves, from that of `first` on. Returns where to continue; None at the end."""
+        for _ in range(FOLDED_PAGES_MAX):
+            steps, following = self._find(first)
+            for depth, at in enumerate(steps):
+                self._renew_bound(steps[:depth], at)
+            if following is None:
+                return None
+            first = following
+        return first
+
+    def _renew_bound(self, steps: tuple[int, ...], at: int) -> None:
+        path, leaf = self._descend(_BY_SCORE, (*steps, at))
+        assert isinstance(leaf, Ranks)
+        old = path[len(steps)][0].bounds[at]
+        if leaf.members and (new := leaf.own_bound(old)) != old:
+            node = self._rewrite(_BY_SCORE, steps)
+            assert isinstance(node, TreeNode)
+            node.bounds[at] = new
+
+    def _find(self, target: Bound) -> tuple[tuple[int, ...], Bound | None]:
+        """Returns the steps to the leaf whose range has `target`, and the bound of the next leaf."""
+        node, steps, following = self._root.tops[_BY_SCORE], list[int](), None
+        while True:
+            steps.append(at := bisect_right(node.bounds, target, 1) - 1)
+            if at + 1 < len(node):
+                following = node.bounds[at + 1]
+            if not node.height:
+                return tuple(steps), following
+            child = self._db.pages.child(self._root, _BY_SCORE, node, at)
+            assert isinstance(child, TreeNode)
+            node = child
 
     def _places(self, order: int, node: TreeNode, steps: tuple[int, ...], first: int) -> Iterator[_Place]:
         for at, number in enumerate(node.numbers):
@@ -120,21 +155,14 @@ class _Tree:
             page = self._db.pages.child(self._root, order, *path[-1])
         return path, page
 
-    def _open(self, order: int, steps: tuple[int, ...]) -> Page:
-        """Marks the page at `steps` as changed, which keeps it cached, and returns it."""
+    def _rewrite(self, order: int, steps: tuple[int, ...]) -> Page:
+        """Has the page at `steps` written whole, which keeps it cached, and returns it. A top node is in the root."""
         self._db.open_collection(self._root.key, self._value)
+        if not steps:
+            self._root.base_bytes = 0
+            return self._root.tops[order]
         path, leaf = self._descend(order, steps)
         count_items(path, 0)
-        return path[len(steps)][0] if len(steps) < len(path) else leaf
-
-    def _tighten(self, order: int, steps: tuple[int, ...]) -> bool:
-        """Raises each bound of the node at `steps` to the first member below it. Returns whether one has changed."""
-        is_changed = False
-        for at in range(len(self._descend(order, steps)[0][len(steps)][0])):
-            path, leaf = self._descend(order, (*steps, at))
-            assert isinstance(leaf, Ranks)
-            if leaf.members and (bound := (leaf.scores[0], leaf.members[0])) != path[len(steps)][0].bounds[at]:
-                node = self._open(order, steps)
-                assert isinstance(node, TreeNode)
-                node.bounds[at], is_changed = bound, True
-        return is_changed
+        page = path[len(steps)][0] if len(steps) < len(path) else leaf
+        page.base_bytes = 0
+        return page

@@ -122,6 +122,17 @@ class Ranks(Page):
             found.append(((piece.scores[0], member), piece))
         return found
 
+    def own_bound(self, old: Bound) -> Bound:
+        """Returns a replacement for the page's lower bound `old` that reveals nothing but its first item.
+
+        It is as short as possible, because a node with long bounds cannot have two children.
+        """
+        assert isinstance(old, tuple)
+        score, member = self.scores[0], self.members[0]
+        if score != old[0]:
+            return score, b""
+        return old if member.startswith(old[1]) else (score, _separator(old[1], member))
+
 
 def _separator(before: bytes, after: bytes) -> bytes:
     """The shortest prefix of `after` that sorts above `before`. `before` must be less than `after`."""

@@ -94,6 +94,8 @@ class Erasures:
             return False
         if not all(await asyncio.gather(*(_succeeds(shard, each.trim_log) for shard, each in erasures.items()))):
             return False
+        if not all([await _succeeds(shard, each.confirm) for shard, each in erasures.items()]):
+            return False
         is_rewritten = self._journal.rewrite()
         self._control.sync_journal()
         if not is_rewritten:

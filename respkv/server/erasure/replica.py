@@ -21,7 +21,7 @@ from respkv.keyspace.system import BUCKETS, HIDDEN, PAGES_BUCKET, TIMERS_BUCKET,
 from respkv.keyspace.values import ColdRead
 from respkv.reply import RespError
 from respkv.shard.pipeline.callers import awaited, fetched
-from respkv.shard.protocol.operations import EXPIRE_OP, FOLD_OP, FOLD_TREE_OP, SWEEP_OP
+from respkv.shard.protocol.operations import EXPIRE_OP, FOLD_OP, FOLD_TREE_OP, SWEEP_OP, growth_of
 from respkv.shard.replica.replica import Replica
 from respkv.storage.fetching import Fetch
 from respkv.system.threads import Worker
@@ -35,7 +35,7 @@ _KEYS_PER_SLICE: Final = 256
 _FOLD_BYTES_MAX: Final = 1 << 20  # per operation, unless one key has more
 
 _REPLACED: Final = "the replica's files were replaced or closed"
-_MIGRATING: Final = "slots are moving; wait until `respkv change status` shows no change"
+_MIGRATING: Final = "slots are moving or have moved; wait until `respkv change status` shows no change"
 _OLD_NODE: Final = "a node runs an earlier release; finish the upgrade"
 _BEHIND: Final = "the replica has not caught up with its leader"
 _LOG_NEEDED: Final = (
@@ -60,6 +60,7 @@ class ReplicaErasure:
         self._can_fold = can_fold
         self._now = replica.handle.clock.now
         self._index = 0  # no later entry has a value that must be erased
+        self._slot_epoch = replica.machine.db.slot_record.epoch
 
     async def remove_from_live_records(self) -> None:
         now_ms = await self._catch_up()
@@ -71,7 +72,6 @@ class ReplicaErasure:
         await self._catch_up()
         await self._remove_orphans()
         await self._catch_up()
-        self._check_slots()
 
     async def rewrite_data_files(self) -> None:
         self._check_engine()
@@ -82,8 +82,6 @@ class ReplicaErasure:
                 raise Incomplete("the replica is halted; free some disk space")
         if request.problem:
             raise Incomplete(request.problem)
-        if self._replica.store.incoming_path.exists():
-            raise Incomplete("the replica is receiving a snapshot")
 
     async def delete_index_files(self) -> None:
         if not await self._replica.index_files.erase():
@@ -92,6 +90,13 @@ class ReplicaErasure:
     async def trim_log(self) -> None:
         self._replica.maintenance.unwanted_through = self._index
         await self._wait_until(lambda: self._replica.spool.base_index >= self._index, _LOG_NEEDED)
+
+    async def confirm(self) -> None:
+        """Checks that no snapshot or migration has brought records that the steps have missed. It never suspends."""
+        self._check_engine()
+        self._check_slots()
+        if self._replica.store.incoming_path.exists():
+            raise Incomplete("the replica is receiving a snapshot")
 
     # -- finding live records
 
@@ -124,8 +129,9 @@ class ReplicaErasure:
     async def _fold_trees(self) -> None:
         """Goes by the name pages, because a scan of the keys would miss a collection that is renamed meanwhile."""
         async for pages in self._scan(range(PAGES_BUCKET, PAGES_BUCKET + 1)):
-            for collection_id, number in map(parse_page_key, filter(is_name, pages)):
-                while number := await self._submit(FOLD_TREE_OP, collection_id, b"%d" % number):
+            for collection_id, _ in map(parse_page_key, filter(is_name, pages)):
+                cursor: list[bytes] = []
+                while cursor := await self._submit(FOLD_TREE_OP, collection_id, *cursor):
                     pass
 
     async def _remove_orphans(self) -> None:
@@ -161,7 +167,10 @@ class ReplicaErasure:
     async def _submit(self, *args: bytes) -> Any:
         if not self._can_fold():
             raise Incomplete(_OLD_NODE)
-        reply = await awaited(partial(self._replica.handle.submit, list(args)))
+        handle = self._replica.handle
+        if (limit := handle.resource_restriction) is not None and growth_of(list(args)) >= limit.least:
+            raise Incomplete(limit.error.text)
+        reply = await awaited(partial(handle.submit, list(args)))
         if isinstance(reply, RespError):
             raise Incomplete(reply.text)
         self._check_engine()
@@ -194,6 +203,7 @@ class ReplicaErasure:
             raise Incomplete(_REPLACED)
 
     def _check_slots(self) -> None:
-        """The keys of hidden slots are copies, which only the migration changes."""
-        if self._replica.machine.db.hidden:
+        """The keys of hidden slots are copies, which only the migration changes. It copies chains unfolded."""
+        db = self._replica.machine.db
+        if db.hidden or db.slot_record.epoch != self._slot_epoch:
             raise Incomplete(_MIGRATING)

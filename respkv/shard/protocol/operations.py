@@ -93,6 +93,10 @@ def _is_valid_validation(args: list[bytes]) -> bool:
     return len(args) > 3 and _are_numbers(args[1:3])
 
 
+def _is_valid_tree_fold(args: list[bytes]) -> bool:
+    return len(args[2]) == 8 if len(args) == 4 else len(args) in (2, 3) and _are_numbers(args[2:])
+
+
 def _no_growth(_args: list[bytes]) -> Growth:
     return Growth.NONE
 
@@ -144,8 +148,9 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
     EXPIRE_OP: Operation(),  # `key...`: removes those that have expired
     EVICT_OP: Operation(),  # `key...`: evicts them for `maxmemory`
     SWEEP_OP: Operation(),  # `key...`: removes orphaned records of large collections
-    FOLD_OP: Operation(),  # `key...`: see `respkv.keyspace.folding`
-    FOLD_TREE_OP: Operation(is_valid=lambda args: len(args) == 3 and _are_numbers(args[2:])),  # `id, page number`
+    # `key...` and `id, cursor...`: see `respkv.keyspace.folding`
+    FOLD_OP: Operation(growth=lambda args: Growth.REWRITES if len(args) > 1 else Growth.FEW_BYTES),
+    FOLD_TREE_OP: Operation(is_valid=_is_valid_tree_fold, growth=lambda _args: Growth.REWRITES),
     STAGE_OP: Operation(is_valid=lambda args: len(args) == 2, growth=lambda _args: Growth.ADDS),
     SLOTS_OP: Operation(is_valid=lambda args: len(args) == 2),
 }

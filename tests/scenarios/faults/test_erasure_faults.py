@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import random
 
 import pytest
 
+from respkv.config import Config
+from respkv.server.erasure.replica import ReplicaErasure
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
+from tests.sim.storage import SMALL_FILES, trim_logs
 
 
 def is_running(sim: Sim, name: str) -> bool:
@@ -53,6 +58,105 @@ def test_a_sorted_set_that_changes_during_the_erasure_loses_its_removed_members(
         assert client.zrange("z", 0, -1) == sorted(scores, key=scores.__getitem__)
         content = all_bytes(sim)
         assert not [member for member in removed if member in content]
+
+
+class Pause:
+    """Makes erasures wait before their `count`th call of the method `step`, until `is_over`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, step: str, count: int = 1) -> None:
+        self.is_reached = self.is_over = False
+        original, calls = getattr(ReplicaErasure, step), itertools.count(1)
+
+        async def paused(*args: object) -> object:
+            if next(calls) == count:
+                self.is_reached = True
+                while not self.is_over:  # noqa: ASYNC110 - the test runs outside the event loop
+                    await asyncio.sleep(0.05)
+            return await original(*args)
+
+        monkeypatch.setattr(ReplicaErasure, step, paused)
+
+
+@pytest.mark.slow
+def test_a_split_of_an_inner_node_does_not_hide_a_removed_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The split moves a bound into the root, which the erasure has passed."""
+    monkeypatch.setattr("respkv.keyspace.folding.FOLDED_PAGES_MAX", 2)
+    pause = Pause(monkeypatch, "_submit", 5)  # after the first operation on the tree
+    secrets = [b"%03d-" % number + random.Random(number).randbytes(16) for number in range(150)]
+    removed = [secret + suffix for secret in secrets for suffix in (b"1", b"2", b"3", b"4", b"5")]
+    kept, added = (
+        [b"%03d.%d" % (number, at) for number in range(150) for at in each] for each in ((0, 1), range(2, 8))
+    )
+    with Sim(nodes=1, tunables=Tunables(page_items_max=24)) as sim:
+        client = sim.client("a")
+        client.zadd("z", dict.fromkeys(removed + kept, 1))
+        client.zrem("z", *removed)
+        sim.call("a", "BGREWRITEAOF")
+        sim.run_until(lambda: pause.is_reached)
+        client.zadd("z", dict.fromkeys(added + [each + b"." for each in added], 1))
+        pause.is_over = True
+        sim.run_until("erasure_completed")
+        content = all_bytes(sim)
+        assert not [secret for secret in secrets if secret in content]
+        members = client.zrange("z", 0, -1)
+        assert [client.zrank("z", member) for member in kept[::7]] == list(map(members.index, kept[::7]))
+
+
+def test_the_bounds_of_a_sorted_set_stay_short() -> None:
+    """With whole members as bounds, no node could have two children, and the tree would gain level after level."""
+    members = {random.Random(score).randbytes(20_000): score for score in range(12)}
+    with Sim(nodes=1) as sim:
+        client = sim.client("a")
+        client.zadd("z", members)
+        client.zpopmin("z")
+        sim.call("a", "BGREWRITEAOF")
+        sim.run_until("erasure_completed")
+        before = sim.replica("a").engine.written_bytes
+        for score in range(10):
+            client.zadd("z", {f"small{score}": score})
+        assert sim.replica("a").engine.written_bytes - before < 1_000_000
+
+
+@pytest.mark.slow
+def test_an_erasure_fails_if_slots_have_moved_since_its_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A migration copies chains as they are, so a shard that is done may get deleted values from one that is not."""
+    with Sim(nodes=2, shards=2, replicas=1) as sim:
+        name = sim.leader(0)
+        pause = Pause(monkeypatch, "rewrite_data_files")
+        sim.call(name, "BGREWRITEAOF")
+        sim.run_until(lambda: pause.is_reached)
+        sim.operate("REMOVE-SHARD 1")
+        pause.is_over = True
+        sim.run_until(lambda: not is_running(sim, name))
+        assert "slots" in sim.events("erasure_incomplete")[0]["reason"]
+
+
+@pytest.mark.slow
+def test_an_erasure_fails_if_a_snapshot_replaces_the_rewritten_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Sim(**SMALL_FILES) as sim:
+        pause = Pause(monkeypatch, "trim_log")
+        sim.call("c", "BGREWRITEAOF")
+        sim.run_until(lambda: pause.is_reached)
+        sim.isolate("c", notice=True)
+        trim_logs(sim, "ab")
+        sim.heal()
+        sim.run_until("snapshot_installed", on="c")
+        pause.is_over = True
+        sim.run_until(lambda: not is_running(sim, "c"))
+        assert "replaced" in sim.events("erasure_incomplete")[0]["reason"]
+
+
+def test_nothing_is_folded_on_a_nearly_full_disk() -> None:
+    """Folding writes values again, which would use up the space that deletions and merges need."""
+    with Sim(nodes=1) as sim:
+        sim.client("a").set("k", bytes(100_000))
+        sim.call("a", "SETRANGE k 0 x")
+        sim["a"].disk.reported_free_bytes = int(0.4 * Config().disk_headroom_bytes)
+        sim.run(2)
+        sim.call("a", "BGREWRITEAOF")
+        sim.run_until(lambda: not is_running(sim, "a"))
+        assert "disk-headroom-bytes" in sim.events("erasure_incomplete")[0]["reason"]
+        assert sim.events("merged")
 
 
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
