@@ -179,7 +179,7 @@ class Address:
                     context.load_verify_locations(capath=config.tls_ca_cert_dir)
 
         tls.adjust(use_node_settings)
-        tls.is_of_node = True
+        tls.is_of_node = not self.tls_options.cert
         return replace(self, tls=tls, tls_options=options)
 
     def of_node(self, config: Config) -> Address:

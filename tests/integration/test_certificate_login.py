@@ -10,11 +10,13 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
+import hiredis
 import pytest
 from cryptography import x509
 
 from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.tls import TlsOptions
+from respkv.config import Config
 from tests.support.certificates import Authority
 from tests.support.cluster import NodeProcess, wait_until
 from tests.support.running import stable_cluster
@@ -104,6 +106,26 @@ def test_tools_log_in_by_certificate(node: NodeProcess, authority: Authority, tm
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         assert not result.returncode, result.stdout + result.stderr
     assert [event["arguments"] for event in audit_events(node) if event["user"] == "tool"] == [["timeout", "9999"]]
+
+
+def test_a_tool_that_reads_a_nodes_options_logs_in_by_its_own_certificate(
+    node: NodeProcess, authority: Authority
+) -> None:
+    options = TlsOptions(*map(str, authority.issue("zoë")), cacert=str(authority.file))
+    address = Address(node.host, node.port + 500, tls_options=options).with_node_tls(Config())
+    with Client(address, timeout_s=20) as client:
+        assert user_of(client) == "zoë".encode()
+
+
+def test_client_counters_leave_out_the_overhead_of_tls(node: NodeProcess, authority: Authority) -> None:
+    value = "v" * 100_000  # several TLS records
+    with connect(node, authority, "root") as client:
+        client.call("SET", "k", value)
+        client.call("GET", "k")
+        fields = dict(field.split("=") for field in client.text("CLIENT", "INFO").split())
+    received = sum(len(hiredis.pack_command(each)) for each in (("SET", "k", value), ("GET", "k"), ("CLIENT", "INFO")))
+    sent = len(f"+OK\r\n${len(value)}\r\n{value}\r\n")
+    assert [int(fields[name]) for name in ("tot-cmds", "tot-net-in", "tot-net-out")] == [2, received, sent]
 
 
 def test_neither_the_log_level_nor_the_rate_limit_hides_a_change(node: NodeProcess) -> None:
