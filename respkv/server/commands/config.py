@@ -8,7 +8,6 @@ shown by CONFIG GET, and accepted by CONFIG SET unless the value promises behavi
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
 from functools import partial
 
 import structlog
@@ -28,7 +27,7 @@ from respkv.server.auth.users import SharedUsers
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.events.audit import audited
+from respkv.server.events.audit import Answer, audited
 from respkv.server.events.monitor import redacted
 from respkv.server.metrics.sources import MetricSources
 
@@ -97,29 +96,26 @@ def config_set(call: Call, live: Live, access: Access, shared_users: SharedUsers
         live.set(pairs)
     except ConfigError as error:
         raise _failed(error.option.encode(), error.reason) from None
-    _audit(call, redacted([b"config", *args[1:]])[2:])
     password = pairs.get("requirepass")
     # Setting the empty value that CONFIG GET shows must not remove a password that was set with ACL.
-    if password is None or not (password or password_before):
-        return OK
-    return _set_default_password(call, access, shared_users, password)
-
-
-def _set_default_password(call: Call, access: Access, shared_users: SharedUsers, password: str) -> Reply | Later:
-    """Applies `requirepass` where `default` is defined. The next ACL change would undo a change to a local copy."""
-    if not access.is_default_replicated:
+    if password is not None and (password or password_before):
+        if access.is_default_replicated:  # the next ACL change would undo a change to a local copy
+            return _replicate_password(call, shared_users, password)
         access.set_local_password(password)
-        return OK
+    _audited(call)(OK)
+    return OK
 
+
+def _replicate_password(call: Call, shared_users: SharedUsers, password: str) -> Later:
     def transform(users: Users) -> tuple[Users, Reply]:
         return users.with_user(users[DEFAULT].with_password(password)), OK
 
-    shared_users.change(transform, call.later_exclusive())
+    shared_users.change(transform, _audited(call, call.later_exclusive()))
     return LATER
 
 
-def _audit(call: Call, arguments: Sequence[bytes]) -> None:
-    audited(call.session, call.spec.name, arguments, lambda _reply: None)(OK)
+def _audited(call: Call, answer: Answer = lambda _reply: None) -> Answer:
+    return audited(call.session, call.spec.name, redacted([b"config", *call.args[1:]])[2:], answer)
 
 
 def _failed(option: bytes, reason: str) -> RespError:
@@ -165,7 +161,7 @@ def config_rewrite(call: Call, live: Live, access: Access, shared_users: SharedU
         log.warning("config_not_rewritten", file=str(live.config.file), error=str(error))
         raise errors.generic(f"Rewriting config file: {error.strerror or error}") from None
     log.info("config_rewritten", file=str(live.config.file))
-    _audit(call, ())
+    _audited(call)(OK)
     if "requirepass" not in live.changed:
         return OK
     access.note_rewritten()

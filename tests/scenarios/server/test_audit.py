@@ -54,6 +54,15 @@ def test_secrets_stay_out_of_the_log_when_a_change_fails() -> None:
         assert "hunter2" not in repr(sim.events("audit"))
 
 
+def test_a_password_that_could_not_be_replicated_is_logged_with_its_error() -> None:
+    with Sim() as sim:
+        sim.call("a", "ACL SETUSER default -debug")
+        sim.kill("bc")
+        assert str(sim.call("a", "CONFIG SET requirepass hunter2")).startswith("TIMEOUT")
+        [event] = sim.events("audit", command="config|set")
+        assert (event["arguments"], event.get("error")) == (["requirepass", "(redacted)"], "TIMEOUT")
+
+
 def test_loading_and_saving_the_acl_file_is_logged(tmp_path: Path) -> None:
     (file := tmp_path / "users.acl").write_text("user default on nopass ~* &* +@all\nuser bob on >hunter2\n")
     with Sim(nodes=1, aclfile=file) as sim:
