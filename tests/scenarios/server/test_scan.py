@@ -141,7 +141,7 @@ def fan_out() -> Iterator[Mock]:
 
 @pytest.mark.parametrize("database", [0, 1])
 def test_the_leader_of_the_only_shard_answers_at_once_and_as_a_follower_does(database: int, fan_out: Mock) -> None:
-    with Sim() as sim:
+    with Sim(read_mode="lease") as sim:
         leader, follower = sim.connect("a"), sim.connect("b")
         leader.pipeline("SELECT 2", "SET elsewhere 1")
         for client in (leader, follower):
