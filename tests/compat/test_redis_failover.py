@@ -103,7 +103,7 @@ def test_an_import_leaves_a_deposed_master_and_undoes_the_writes_that_it_has_los
     importer = sources.importer(sentinel.url, target.url).following()
     old.checked([("INCR", "count")] * 10 + [("WAIT", 1, 0)])
     old("ACL", "SETUSER", "default", "-psync", "-sync")
-    old("CLIENT", "KILL", "ADDR", new_link_of(old))
+    new("CLIENT", "KILL", "TYPE", "MASTER")
     old.checked([("MULTI",), ("INCR", "count"), ("DEL", "restored"), ("EXEC",), ("SELECT", 2), ("SET", "lost", 1)])
     wait_until(lambda: not target("EXISTS", "restored"), "the writes that only the import has", WAIT_S)
     new = fail_over(sources, sentinel, new)
@@ -118,11 +118,6 @@ def test_an_import_leaves_a_deposed_master_and_undoes_the_writes_that_it_has_los
     assert Master([stale.address]).locate().port == old.port
     assert Master([stale.address, sentinel.address]).locate().port == new.port
     assert "are masters" in compare(f"{old.url},{new.url}", target.url)
-
-
-def new_link_of(master: Connection) -> str:
-    """Returns the address of the first replica's connection."""
-    return master.text("CLIENT", "LIST", "TYPE", "REPLICA").partition("addr=")[2].split()[0]
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.campaign)])

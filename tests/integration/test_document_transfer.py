@@ -83,7 +83,7 @@ def test_the_json_commands_of_a_replication_stream_are_replayed(port: int, targe
     )
     writes = [[Write(0, for_client(line.encode().split()), end)] for end, line in enumerate(lines, 1)]
     with Following([Address(HOST, port)], master_count=1) as following:
-        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
+        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes, rewind=list))
         assert following.advance()
         assert following.copy_count == 0
     assert target.json().mget(["a", "b", "c"], ".") == [{"n": 3}, [1], None]

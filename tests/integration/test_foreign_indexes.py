@@ -171,12 +171,12 @@ def test_changes_after_the_snapshot_are_followed(port: int, run: Run, file: Path
     writes = [[Write(0, for_client(line.encode().split()), end)] for end, line in enumerate(lines.split(";"), 1)]
     warnings: list[str] = []
     with Following([Address(HOST, port)], master_count=1, skips_unsupported=True, warn=warnings.append) as following:
-        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
+        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes, rewind=list))
         following.advance()
     assert declarations_at(Address(HOST, port)) == [(*SHOP, b"$.n", b"AS", b"n", b"NUMERIC")]
     assert ["'g:hash'" in warning for warning in warnings] == [True]
     with Following([Address(HOST, port)], master_count=1) as following:
-        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
+        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes, rewind=list))
         with pytest.raises(ClientError, match=r"cannot import the search index 'g'.*--skip-unsupported"):
             following.advance()
 
@@ -200,7 +200,7 @@ def test_an_index_that_the_target_denies_stops_the_import(port: int, target: Wir
     assert "NOPERM" in run(file, SKIP, login="limited:secret@", status=1)
     writes = [[Write(0, CREATE.encode().split(), 1)]]
     with Following([Address(HOST, port, "secret", "limited")], master_count=1) as following:
-        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
+        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes, rewind=list))
         with pytest.raises(ClientError, match="NOPERM"):
             following.advance()
 
@@ -209,7 +209,7 @@ def test_a_denied_deletion_of_a_library_stops_the_import(port: int, target: Wire
     target("ACL SETUSER limited reset on >secret ~* +@all")
     writes = [[Write(0, [b"FUNCTION", b"DELETE", b"absent"], 1)]]
     with Following([Address(HOST, port, "secret", "limited")], master_count=1) as following:
-        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
+        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes, rewind=list))
         following.advance()
         target("ACL SETUSER limited -function")
         with pytest.raises(ClientError, match="NOPERM"):
