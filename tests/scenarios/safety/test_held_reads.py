@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+from itertools import count
 from socket import SHUT_WR
+from unittest.mock import patch
 
 import pytest
 
 from respkv.raft.messages import ACK, APPEND, TIMEOUT_NOW
+from respkv.shard.overload.budget import SHARE_S
 from respkv.shard.protocol.messages import READ
 from tests.sim.cluster import Sim
 
@@ -203,8 +207,8 @@ def test_the_leader_of_a_minority_answers_no_read():
     with Sim(nodes=5, replicas=5) as sim:
         clients = [sim.connect(name) for name in "aab"]
         sim.partition("ab", "cde")
-        for client, count in zip(clients, (1, 3, 1), strict=True):
-            client.send(*["GET key"] * count)
+        for client, reads in zip(clients, (1, 3, 1), strict=True):
+            client.send(*["GET key"] * reads)
         for client in clients:
             assert str(client.reply()).startswith("CLUSTERDOWN")
 
@@ -218,3 +222,20 @@ def test_a_client_that_has_closed_its_side_gets_its_held_replies():
         sim.run(0.45)  # they are withdrawn meanwhile
         acks.release()
         assert client.replies(2) == [None, 0]
+
+
+def test_a_pipeline_that_outlasts_its_time_slice_joins_the_line_without_waiting_for_its_confirmation():
+    with Sim() as sim:
+        server, client, acks = sim["a"].server, sim.connect("a"), sim.hold(ACK)
+        slow_clock = partial(next, count(sim["a"].clock(), SHARE_S / 10))
+        with (
+            patch.object(server.runner, "_now", slow_clock),
+            patch.object(server.runner._batched, "_now", slow_clock),
+            patch.object(server.shares, "defer_commands", wraps=server.shares.defer_commands) as join_line,
+        ):
+            client.send(*["STRLEN key"] * 50)
+            sim.run(0.01)
+        assert join_line.call_count > 2
+        assert not client.has_reply
+        acks.release()
+        assert client.replies(50) == [0] * 50
