@@ -36,7 +36,7 @@ def send_both(sim, name, first, second, gap_s):
 
 @finds("write_overtakes_cold_read")
 def test_a_cold_read_does_not_see_the_next_write_of_its_connection():
-    with Sim(shards=2) as sim:
+    with Sim(shards=2, ordered_pipelines=False) as sim:  # or the write would not even be submitted
         (other,) = sim.keys_of_shard(1 - sim.shard_of("k"))
         writes = ("SET {k}cold new", "DEL {k}cold", f"MSET {{k}}cold new {other} new", "FLUSHALL")
         for case in product("ac", ["GET {k}cold"], writes, (0, WAIT_S)):

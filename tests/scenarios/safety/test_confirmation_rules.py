@@ -52,6 +52,13 @@ def test_a_single_voter_answers_reads_at_once():
         assert sim.handle("a").serves_reads
 
 
+@finds("reads_without_majority")
+def test_a_deposed_leader_answers_no_pending_read():
+    with Sim() as sim:
+        news = depose(sim, "b")
+        assert reply_after(sim, news, sim.send("a", SCRIPT)) == b"new"
+
+
 @finds("earlier_probe_shared")
 def test_a_late_response_to_the_probe_of_another_client_confirms_nothing():
     with Sim() as sim:

@@ -6,6 +6,7 @@ import pytest
 
 from respkv.shard.cross_shard.messages import CoordinatorAlive
 from tests.scenarios.safety.cross_shard import (
+    STEP_S,
     X0,
     X1,
     X2,
@@ -159,10 +160,19 @@ def test_a_write_of_a_watched_key_on_a_third_shard_aborts_the_transaction():
 
 @finds("earlier_commands_not_awaited", "later_commands_not_held", "commands_after_exec_not_held")
 def test_a_cross_shard_write_neither_overtakes_nor_is_overtaken_within_its_pipeline():
-    with three_shards() as sim:
+    """The commands arrive separately, or they would be merged into one transaction."""
+    with three_shards(ordered_pipelines=False) as sim:  # which would order them a second time
         first_write = sim.hold(sources="d", targets="b")
-        client = begin(sim, "d", f"SET {X1} 1", f"MSET {X0} 2 {X1} 2")
+        client = begin(sim, "d", f"SET {X1} 1")
+        client.send(f"MSET {X0} 2 {X1} 2")
+        sim.run(STEP_S)
         first_write.release()
         assert [*client.outcomes(), client(f"GET {X1}")] == [b"OK", b"OK", b"2"]
-        assert client.pipeline(f"MSET {X0} 3 {X1} 3", f"GET {X1}") == [b"OK", b"3"]
-        assert client.pipeline(*INCR_BOTH, f"GET {X1}")[-2:] == [[4, 4], b"4"]
+        for write, value in ([f"MSET {X0} 3 {X1} 3"], b"3"), (INCR_BOTH, b"4"):
+            request = sim.hold(sources="d", targets="a")
+            client.send(*write)
+            sim.run(0.001)
+            client.send(f"GET {X1}")
+            sim.run(STEP_S)
+            request.release()
+            assert client.outcomes()[-1] == value

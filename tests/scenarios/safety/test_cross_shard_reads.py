@@ -43,7 +43,7 @@ def test_any_other_read_waits_for_a_locked_key():
 
 @finds("keyless_read_ignores_locks")
 def test_a_read_that_names_no_keys_waits_for_the_intent():
-    assert read_while_prepared(f"KEYS {X1}*") == [[], []]
+    assert read_while_prepared("RANDOMKEY", write=f"DEL {X0} {X1} {X2}") == [None, None]
 
 
 @finds("flush_locks_nothing")

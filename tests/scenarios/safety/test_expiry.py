@@ -12,7 +12,7 @@ from tests.sim.mutations import finds
 def test_an_expiry_is_reported_only_when_an_entry_has_recorded_its_time():
     """A new leader whose clock is behind would otherwise bring the key back."""
     for command, reply in (("GET key", None), ("EXISTS key", 0), ("SET key other XX", None)):
-        with Sim() as sim:
+        with Sim(read_mode="lease") as sim:  # or the read would also wait for its confirmation
             client = sim.connect("a")
             client("DEBUG PAUSE-CRON 1")  # no removal of expired keys
             client("SET key value PX 100")

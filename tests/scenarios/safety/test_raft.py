@@ -178,7 +178,7 @@ def test_a_duplicated_vote_counts_once():
 
 @finds("lease_too_long", "lease_without_margin", "lease_from_receive_time")
 def test_a_lease_ends_before_the_earliest_election_despite_drift_and_late_acknowledgements():
-    with Sim() as sim:
+    with Sim(read_mode="lease") as sim:
         for name, rate in zip("abc", (0.96, 1.04, 1.04), strict=True):
             sim[name].set_clock_rate(rate)
         sim.run(ELECTION_S)
@@ -198,7 +198,7 @@ def test_a_lease_ends_before_the_earliest_election_despite_drift_and_late_acknow
 
 @finds("lease_kept_in_transfer")
 def test_a_leader_gives_up_its_lease_when_it_transfers_leadership():
-    with Sim() as sim:
+    with Sim(read_mode="lease") as sim:
         sim.hold(targets="a", where=lambda message: raft(message) and message[0] != ACK)
         sim.begin_transfer("a", "b")
         sim.run_until("leader_elected", seconds=0.1, on="b")

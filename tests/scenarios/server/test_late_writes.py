@@ -76,7 +76,7 @@ def test_a_message_does_not_announce_a_late_write(shards):
         assert (wire("PUBLISH changed key"), wire(f"GET {key}")) == (0, b"new")
 
 
-@finds("other_connections_not_fenced")
+@finds("late_write_not_fenced", "other_connections_not_fenced")
 def test_a_late_flush_is_not_overtaken_by_a_client_that_reconnects():
     with cluster() as sim:
         client, _late = Client(sim), sim.hold_from(FORWARD, "c", "a")

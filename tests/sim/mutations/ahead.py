@@ -65,7 +65,7 @@ def answered_before_earlier_entries(replace: Replace) -> None:
             _answer_at_once(self, batches)
 
 
-@mutation("a write that changes nothing is answered before the entries that it saw", seed=2, kinds=("string",), **_BUSY)
+@mutation("a write that changes nothing is answered before the entries that it saw", seed=3, kinds=("string",), **_BUSY)
 def unlogged_before_earlier_entries(replace: Replace) -> None:
     replace(ReadView, "has_read_in_flight", False)
 

@@ -22,7 +22,7 @@ def _only(*names: str) -> dict[str, float]:
     return dict.fromkeys(FAULTS, 0.0) | dict.fromkeys(names, 1.0)
 
 
-@mutation("a timeout raises no fence", seed=2, **_CALM, tasks=("overwriter",) * 8, faults=_only("stalled link"))
+@mutation("a timeout raises no fence")
 def late_write_not_fenced(replace: Replace) -> None:
     replace(Fences, "raise_for", lambda *_: None)
 

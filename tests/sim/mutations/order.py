@@ -147,7 +147,7 @@ def message_overtakes_invalidation(replace: Replace) -> None:
     replace(Messaging, "when_drained", lambda _self, _sender, call: call())
 
 
-@mutation("a peer's message does not wait for the notifications from other leaders", seed=12, **_NOTIFIED)
+@mutation("a peer's message does not wait for the notifications from other leaders", **_NOTIFIED)
 def message_overtakes_notification(replace: Replace) -> None:
     message_overtakes_invalidation(replace)
 

@@ -16,7 +16,7 @@ from tests.sim.parameters import PIPELINE_TASKS
 _PIPELINES = _ORDERED | {"tasks": PIPELINE_TASKS, "steps": 10}
 
 
-@mutation("a command overtakes its connection's reads of other shards", seed=4, **_PIPELINES)
+@mutation("a command overtakes its connection's reads of other shards", seed=5, **_PIPELINES)
 def read_overtaken_across_shards(replace: Replace) -> None:
     @wrap(replace, order, "_uses_other_shards")
     def uses_other_shards(original: Callable[..., bool], batch: Any, handle: Any) -> bool:
@@ -40,7 +40,7 @@ def script_repeated_first(replace: Replace) -> None:
         return original(self, self._answered, error)
 
 
-@mutation("a merged pipeline publishes its messages before it has committed", **_PIPELINES)
+@mutation("a merged pipeline publishes its messages before it has committed", seed=1, **_PIPELINES)
 def merged_message_sent_first(replace: Replace) -> None:
     @wrap(replace, MergedPipeline, "start")
     def start(original: Callable[..., None], self: MergedPipeline) -> None:

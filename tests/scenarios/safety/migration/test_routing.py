@@ -54,7 +54,7 @@ def test_a_batch_that_is_open_when_the_new_map_arrives_keeps_its_epoch():
 
 @finds("reads_of_two_epochs_batched", "read_joins_later_epoch")
 def test_queued_reads_of_the_old_epoch_share_no_request_with_later_commands():
-    with Sim(nodes=4, shards=3, replicas=1) as sim:
+    with Sim(nodes=4, shards=3, replicas=1, ordered_pipelines=False) as sim:
         miss_the_gate(sim)
         requests = sim.hold(sources="d", targets="b")
         fill_read_requests(sim, "d", "GET s{s}")
