@@ -92,7 +92,7 @@ def test_an_execution_sees_plain_sets_in_flight():
 
 @finds("unlogged_before_earlier_entries")
 def test_a_write_that_changes_nothing_shares_the_outcome_of_the_entry_that_it_saw():
-    with Sim() as sim:
+    with Sim(read_mode="lease") as sim:  # or the reply would also wait for its confirmation
         assert in_sequence(sim, "SETNX k one", "SETNX k two") == ([1, 0], 1)
         lost = sim.hold(sources="a", where=raft), sim.hold(targets="a", where=raft)
         first, second = send(sim, "SETNX j one"), send(sim, padded(1), "SETNX j two")

@@ -31,7 +31,7 @@ def test_a_leader_that_was_paused_does_not_answer_from_its_old_data():
         assert read_from_a_deposed_leader(sim, freezes_clocks=False) == b"new"
 
 
-@finds("lease_in_a_paused_machine", "reads_without_majority")
+@finds("lease_in_a_paused_machine")
 def test_readindex_mode_does_not_depend_on_clocks():
     with Sim(read_mode="readindex") as sim:
         assert read_from_a_deposed_leader(sim, freezes_clocks=True) == b"new"
