@@ -239,3 +239,20 @@ def test_a_pipeline_that_outlasts_its_time_slice_joins_the_line_without_waiting_
         assert not client.has_reply
         acks.release()
         assert client.replies(50) == [0] * 50
+
+
+def test_a_subscriber_continues_after_its_held_reads_were_withdrawn_ahead_of_a_message():
+    with Sim() as sim:
+        client = sim.connect("a")
+        client.raw("HELLO 3")
+        client.raw("SUBSCRIBE news")
+        acks = sim.hold(ACK)
+        client.send("GET key")
+        sim.run(0.002)
+        sim.send("a", "PUBLISH news today")
+        sim.run(0.002)
+        client.send("SET key 1")
+        sim.run(0.002)
+        acks.release()
+        sim.run(0.1)
+        assert client.socket.received.endswith(b"today\r\n_\r\n+OK\r\n")

@@ -151,7 +151,6 @@ class HeldReads:
             if not connection.closing:
                 connection.flow.backlog[:0] = commands
                 connection.flow.pause(BUSY)
-            connection.writer.schedule_flush(connection)
 
     def withdraw(self, connection: Connection) -> list[list[bytes]]:
         """Discards a client's held replies from the first unconfirmed one on, and returns their commands."""
@@ -162,6 +161,7 @@ class HeldReads:
                 commands += entry.of.pop(connection)[1]
                 queue.remove(entry)
                 connection.has_withdrawn_reads = True
+        connection.writer.schedule_flush(connection)  # for the push messages behind them, and to resume the client
         for command in filter(None, self._route.resolve(commands)):  # they will be counted again
             if counts[command.spec]:
                 counts[command.spec] -= 1
