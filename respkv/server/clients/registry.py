@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, ValuesView
-from functools import partial
 from typing import Final, Protocol
 
 import structlog
@@ -17,7 +16,6 @@ from respkv.server.clients.capacity import ClientCapacity, ProbeResponse
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.departures import Departures
 from respkv.server.clients.reply_writer import ReplyWriter
-from respkv.server.clients.slow_path import DEPARTED
 from respkv.server.clients.sockets import keep_alive
 from respkv.system.clock import Clock
 
@@ -64,7 +62,7 @@ class ClientRegistry(Mapping[int, Connection]):
         self._on_remove = on_remove
         self._connections: dict[int, Connection] = {}
         self.capacity = ClientCapacity(config, self._connections, clock, probe_response)
-        self.departures = Departures(config, clock, partial(self.set_slow_path, DEPARTED))
+        self.departures = Departures(config, clock)
         self._config = config
         self._stats = stats
         self._writer = writer

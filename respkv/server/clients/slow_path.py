@@ -13,7 +13,6 @@ MISS_EVENTS: Final = 1 << 2  # keyspace notifications for key misses are wanted
 RENAMED: Final = 1 << 3  # GET or SET is renamed
 TIMED: Final = 1 << 4  # the slow log threshold is so low that each command must be timed
 GATED: Final = 1 << 5  # the gate is closed for a slot handover
-DEPARTED: Final = 1 << 6  # a client that has gone has unfinished writes
 
 # These reasons follow from one client's session.
 UNAUTHENTICATED: Final = 1 << 8
@@ -24,6 +23,7 @@ EXPECTS_DEBUGGER: Final = 1 << 12  # its scripts are refused
 SESSION_REASONS: Final = UNAUTHENTICATED | SUBSCRIBED | MUTED | IN_TRANSACTION | EXPECTS_DEBUGGER
 
 DROPPED: Final = 1 << 16  # see `Connection.drops_commands`
+DEPARTED: Final = 1 << 17  # its burst may name a key of a departure (`respkv.server.clients.departures`)
 
 
 def session_reasons(session: Session) -> int:

@@ -1,5 +1,7 @@
 """The unfinished write of a client that has given up does not overwrite what it writes on its next connection."""
 
+from unittest.mock import patch
+
 import pytest
 
 from respkv.raft.messages import ACK
@@ -24,7 +26,7 @@ def rewrite(sim, first, second, leader, end, *, is_pooled=False):
     assert not any(isinstance(outcome, str) for outcome in wire.outcomes())
     sim.run(0.5)
     assert sim.call("b", f"GET {client.key}") == b"new"
-    assert not sim["c"].server.clients.slow_path_reasons
+    assert not sim["c"].server.clients.departures.keys
 
 
 @pytest.mark.slow
@@ -96,4 +98,63 @@ def test_a_backlog_behind_an_endless_wait_holds_nobody_for_long():
         first.socket.shutdown(0)
         sim.run(0.1)
         assert sim.call("c", "SET key new") == b"OK"
-        assert not sim["c"].server.clients.slow_path_reasons
+        assert not sim["c"].server.clients.departures.keys
+
+
+def test_other_keys_stay_on_the_batched_route():
+    with Sim() as sim:
+        commits, client, general = sim.hold(ACK), sim.connect("a"), sim["a"].server.runner._general
+        sim.send("a", "INCR key").socket.shutdown(0)
+        sim.run(0.02)
+        with patch.object(general, "dispatch", wraps=general.dispatch) as dispatch:
+            for commands in ["INCR other"], ["INCR other", "GET other"]:
+                client.send(*commands)
+                sim.run(0.01)
+        commits.release()
+        assert client.replies(3) == [1, 2, b"2"]
+        assert not dispatch.called
+
+
+@pytest.mark.parametrize("command", ["FLUSHALL", "WIPE"])
+def test_a_write_of_all_keys_waits(command):
+    with Sim(rename_command=("FLUSHDB WIPE",)) as sim:
+        commits = sim.hold(ACK)
+        sim.send("c", "INCR counter", "UNSUBSCRIBE", "SET key old").socket.shutdown(0)
+        sim.run(0.05)
+        second = sim.send("c", command)
+        sim.run(0.05)
+        commits.release()
+        assert second.outcome() == b"OK"
+        sim.run(0.2)
+        assert sim.call("a", "GET key") is None
+
+
+@pytest.mark.parametrize(("node", "end"), [("a", "FIN"), ("c", "RST")])
+def test_clients_that_update_one_key_and_close_at_once_share_commits(node, end):
+    with Sim(cluster_timeout_ms=200) as sim:
+        for number in range(200):
+            ENDS[end](sim.send(node, f"RPUSH key {number}", "EXPIRE key 100").socket)
+            sim.run(0.0005)
+        sim.run(0.1)
+        assert sim.call(node, "LRANGE key 0 -1") == [b"%d" % number for number in range(200)]
+
+
+def test_a_renamed_blocking_command_leaves_no_departure():
+    with Sim(cluster_timeout_ms=500, rename_command=("BLPOP TAKE",)) as sim:
+        worker = sim.send("a", "TAKE jobs 0")
+        sim.run(0.1)
+        worker.socket.shutdown(0)
+        sim.run(0.1)
+        assert sim.call("a", "SET key 1") == b"OK"
+
+
+def test_a_backlog_survives_a_reset_between_two_rounds():
+    with Sim(shards=3) as sim:
+        client, keys = sim.connect("a"), [sim.keys_of_shard(shard)[0] for shard in range(3)]
+        client.send(*[f"INCR {key}" for key in keys * 4])
+        sim.run(0.0002)
+        client.send("INCR last")
+        client.replies(12)
+        client.socket.close()
+        sim.run(0.5)
+        assert sim.call("a", "GET last") == b"1"
