@@ -5,7 +5,8 @@ cache is bounded as in Redis. Up to 0.9.0 there was no such *automatic limit*, a
 directory from those releases is therefore *exempt* from it, until it is configured and the data fits.
 
 An exempt node whose data does not fit says so (`DataExceedsLimit`), and the other nodes become exempt too. Otherwise a
-node that was added or replaced after the upgrade would evict the data once it leads.
+node that was added or replaced after the upgrade would evict the data once it leads. A node of 0.9.0 cannot say so,
+and counts as if it did.
 """
 
 from __future__ import annotations
@@ -69,7 +70,14 @@ class DataLimit:
     @property
     def _is_exempt(self) -> bool:
         # While the server is created, it has no replicas and cannot read the flag.
-        return not self._replicas or bool(self._exceeding_peers) or self._exemption.is_set()
+        return not self._replicas or self._may_peer_exceed or self._exemption.is_set()
+
+    @property
+    def _may_peer_exceed(self) -> bool:
+        messenger = self._messenger
+        return bool(self._exceeding_peers) or not all(
+            messenger.can_send(peer, DataExceedsLimit) for peer in messenger.peers
+        )
 
     def receive(self, sender: str, message: DataExceedsLimit) -> None:
         (self._exceeding_peers.add if message.exceeds else self._exceeding_peers.discard)(sender)
@@ -92,17 +100,15 @@ class DataLimit:
                     "cache can fill its disk; set a limit on all nodes, or 0 for none"
                 )
                 log.warning("unsafe_configuration", option="max-data-bytes", reason=reason)
-        if self._exceeding_peers:
+        if self._may_peer_exceed:
             self._exemption.store(True)
-        elif self._automatic_bytes and not exceeds and self._knows_all_data():
+        elif self._automatic_bytes and not exceeds and self._has_caught_up():
             self._exemption.store(False)
 
-    def _knows_all_data(self) -> bool:
-        """Whether the replicas have caught up, and every peer would say that it has too much data."""
+    def _has_caught_up(self) -> bool:
         groups = [replica.group for replica in self._replicas]
         return (
             bool(groups)
             and all(each.leader_id is not None and not each.is_learner for each in groups)
             and all(each.applied >= each.commit for each in groups)
-            and all(self._messenger.can_send(peer, DataExceedsLimit) for peer in self._messenger.peers)
         )

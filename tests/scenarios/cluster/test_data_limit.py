@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from respkv.fileio.disk import Disk
 from respkv.node.identity import manifest
+from respkv.peers.messenger import Messenger
+from respkv.server.limits.data_limit import DataExceedsLimit
 from tests.sim.cluster import Sim
 from tests.support.wire import Wire
 
@@ -161,6 +163,20 @@ def test_a_node_that_joins_after_the_upgrade_evicts_nothing_either() -> None:
     with Sim(nodes=3) as sim:
         fill(sim.connect("a"), range(150))
         upgrade_to_cache(sim)
+        assert sim.join(**CACHE) == "d"
+        sim.operate("MOVE 0 a d")
+        sim.transfer(0, "d")
+        sim.run(2)
+        assert sim.call("d", "DBSIZE") == 150
+        assert sim["d"].core.vetting.manifest.keeps_data
+
+
+@pytest.mark.slow
+def test_a_new_node_among_those_of_the_last_release_evicts_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    can_send = Messenger.can_send
+    monkeypatch.setattr(Messenger, "can_send", lambda *args: args[2] is not DataExceedsLimit and can_send(*args))
+    with Sim(nodes=3) as sim:
+        fill(sim.connect("a"), range(150))
         assert sim.join(**CACHE) == "d"
         sim.operate("MOVE 0 a d")
         sim.transfer(0, "d")
