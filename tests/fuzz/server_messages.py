@@ -40,6 +40,7 @@ def server_message(rng: Random, requests: list[int]) -> Sequence[Any]:
             [peer_messages.DROPPED, 0],
             [peer_messages.SCRIPT_READ, 0, mark, [key]],
             VictimScores(0, rng.choice(("allkeys-lru", "noeviction")), rng.choices(range(-9, 9), k=3)).wire(),
+            [148, 0, [0, 0, "noeviction"], rng.randrange(9), [[9, 1], [9, 1], 5, rng.choice((None, -1))]],
             DataExceedsLimit(0, rng.random() < 0.5).wire(),
             CommandTimed(0, rng.choice(requests or [1]), rng.randrange(2), rng.random() < 0.2, timing).wire(),
             [peer_messages.PAUSE, 0, 1, rng.randrange(2), bool(rng.randrange(2))],

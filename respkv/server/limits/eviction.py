@@ -11,9 +11,10 @@ not use, up to `collection-memory`, shared between the shards.
 
 Above a limit, each leader chooses *victims* (keys to evict) in its own shards, enough to cover those shards' share
 (`respkv.server.limits.victim_quotas`) of the excess and of the growth expected before the next poll, and replicates
-their removal. With `noeviction`, or if the policy finds no victim in the node's shards, commands flagged `denyoom` get
-`-OOM`; reads and deletes continue. A leader announces that its shard is full (`ShardFull`), so that other nodes refuse
-writes instead of forwarding them.
+their removal. The node asks the leaders of its other shards for theirs (`respkv.server.limits.eviction_requests`). With
+`noeviction`, or if the policy finds no victim in the node's shards, commands flagged `denyoom` get `-OOM`; reads and
+deletes continue. A leader announces that its shard is full (`ShardFull`), so that other nodes refuse writes instead of
+forwarding them.
 `respkv.server.limits.degradation` covers replicas whose limits or usage differ.
 
 With `noeviction`, a leader's entries in flight count too. No key is evicted for them, because they may still be lost.
@@ -23,13 +24,12 @@ The pages of a dropped collection count as usage until they are removed, but no 
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
-from typing import Final, NamedTuple
+from typing import Final
 
 from respkv import errors
 from respkv.commands.core.table import Growth
@@ -44,6 +44,8 @@ from respkv.peers.service import Service
 from respkv.reply import Reply
 from respkv.server.host.memory import usable_bytes
 from respkv.server.limits.data_limit import DataExceedsLimit, DataLimit, Exemption
+from respkv.server.limits.eviction_requests import Demand, EvictionRequest, Settings
+from respkv.server.limits.usage_limit import UsageLimit
 from respkv.server.limits.victim_quotas import Quota, VictimQuotas, VictimScores
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.admission import Restriction
@@ -60,7 +62,6 @@ VICTIMS_MAX: Final = 5000  # per log entry
 COLLECTIONS_BYTES_MIN: Final = 1 << 20  # per shard
 _SCORES_WAIT_S: Final = 0.25  # by then, the other leaders have noticed the same excess
 _LEADERS_WAIT_S: Final = 10.0  # for other leaders to begin evicting; it covers an election
-_HEADROOM_DIVISOR: Final = 10  # at most this fraction of a limit is freed for expected growth
 
 NO_EVICTION: Final = "noeviction"
 _FULL: Final = Restriction(errors.oom(), Growth.ADDS)
@@ -84,55 +85,6 @@ def divide_memory(available_bytes: int, shards: Sequence[PageCache]) -> None:
         pages.limit(max(COLLECTIONS_BYTES_MIN, own))
 
 
-class _Share(NamedTuple):
-    """The bytes that one shard contributes to `maxmemory` or `max-data-bytes`, and how many of them it must free."""
-
-    held_bytes: int
-    excess_bytes: int
-
-    def victim_count(self, key_count: int, key_bytes_min: int) -> int:
-        """Returns how many keys of average size must be evicted to free `excess_bytes`."""
-        return -(-self.excess_bytes // max(key_bytes_min, self.held_bytes // max(1, key_count)))
-
-
-class _Limit:
-    """`maxmemory` or `max-data-bytes`, with the usage of each local shard. A `limit_bytes` of 0 disables it.
-
-    `fixed_bytes` is usage that belongs to no shard, and `pending_bytes` is usage that is about to be freed.
-    """
-
-    def __init__(self, limit_bytes: int = 0, fixed_bytes: int = 0) -> None:
-        self.limit_bytes = limit_bytes
-        self.used_bytes = self.pending_bytes = 0
-        self._fixed_bytes = fixed_bytes
-        self._by_shard: dict[int, int] = {}
-        self._growth_bytes = 0  # since the previous poll; it is expected to continue
-
-    @property
-    def is_exceeded(self) -> bool:
-        return 0 < self.limit_bytes < self.used_bytes
-
-    def update(self, by_shard: dict[int, int]) -> None:
-        used_bytes = sum(by_shard.values()) + self._fixed_bytes
-        self._growth_bytes = max(0, used_bytes - self.used_bytes) if self._by_shard else 0
-        self._by_shard, self.used_bytes = by_shard, used_bytes
-
-    @property
-    def excess_bytes(self) -> int:
-        """What the node must free, including the growth that is expected before the next poll."""
-        over_bytes = self.used_bytes - self.pending_bytes - self.limit_bytes
-        if not self.limit_bytes or over_bytes <= 0:
-            return 0
-        # A measurement can jump, for example when a replica is loaded. The cap keeps that from emptying the shard.
-        return over_bytes + min(self._growth_bytes, self.limit_bytes // _HEADROOM_DIVISOR)
-
-    def share_of(self, shard: int, quotas: dict[int, Quota]) -> _Share:
-        weights = {each: self._by_shard.get(each, 0) * quota.fraction for each, quota in quotas.items()}
-        if not weights.get(shard):
-            return _Share(0, 0)
-        return _Share(self._by_shard[shard], math.ceil(self.excess_bytes * weights[shard] / sum(weights.values())))
-
-
 def _is_migrating(replica: Replica) -> bool:
     """Whether the shard owns no slots, or stores keys of slots that it does not own."""
     return not replica.shard.tokens or bool(replica.machine.db.hidden)
@@ -145,7 +97,7 @@ class Evictor(Service):
     total, and in the current episode (0 while usage is within the limits).
     """
 
-    messages = (ShardFull, VictimScores, DataExceedsLimit)
+    messages = (ShardFull, VictimScores, EvictionRequest, DataExceedsLimit)
 
     def __init__(
         self,
@@ -160,18 +112,19 @@ class Evictor(Service):
         self._node = messenger.node
         self._handles = handles
         self._replicas = replicas
-        self._broadcast = messenger.broadcast
+        self._send, self._broadcast = messenger.send, messenger.broadcast
         self._record_latency = note
         self._now = clock.now
         self._rng = random.Random()
         self._quotas = VictimQuotas(replicas, messenger.broadcast, clock, self._rng)
-        self._memory, self._data = _Limit(), _Limit()
+        self._memory, self._data = UsageLimit(), UsageLimit()
         self._data_limit = DataLimit(replicas, messenger, exemption or Exemption())
         self._policy, self._samples = NO_EVICTION, 5
         self._collection_bytes = 0
         self._usage: type[Recency | Frequency] | None = None
         self._log_factor, self._decay_minutes = 10, 1
         self._evicting: set[int] = set()  # shards with an eviction in flight
+        self._freed_index: dict[int, int] = {}  # shard -> the index before which a follower's usage is outdated
         self.is_full = False  # above a limit and unable to evict, so writes that add data are refused
         self._announcing: set[int] = set()  # the shards that this node has announced as full
         self._announced_full: dict[int, float] = {}  # shard -> when its leader last announced that it is full
@@ -180,7 +133,7 @@ class Evictor(Service):
         self._was_over_s = 0.0
 
     def configure(self, config: Config) -> None:
-        self._memory = _Limit(config.maxmemory_bytes, EMPTY_BYTES)
+        self._memory = UsageLimit(config.maxmemory_bytes, EMPTY_BYTES)
         self._data_limit.configure(config)
         self._use_data_limit()
         self._policy, self._samples = config.maxmemory_policy, config.maxmemory_samples
@@ -193,7 +146,7 @@ class Evictor(Service):
         self.poll()
 
     def _use_data_limit(self) -> None:
-        self._data = _Limit(self._data_limit.limit_bytes)
+        self._data = UsageLimit(self._data_limit.limit_bytes)
         for handle in self._handles:
             handle.value_bytes_max = self._data.limit_bytes
         if not self._data.limit_bytes:
@@ -299,12 +252,18 @@ class Evictor(Service):
 
     # -- eviction
 
+    @property
+    def _settings(self) -> Settings:
+        return Settings(self._memory.limit_bytes, self._data.limit_bytes, self._policy)
+
+    def _led(self) -> list[Replica]:
+        return [replica for replica in self._replicas if replica.group.readable and replica.group.leader]
+
     def _start_evictions(self) -> bool:
         """Starts evictions in the shards led here. Returns False if the policy forbids eviction or finds no victim."""
         if self._policy == NO_EVICTION:
             return False
-        began_at = self._now()
-        led = [replica for replica in self._replicas if replica.group.readable and replica.group.leader]
+        began_at, led = self._now(), self._led()
         found = self._others_can_evict(led) if led else self._leaders_can_evict()
         pending = [replica.machine.db.track_drops().pending_size() for replica in led]
         self._memory.pending_bytes = PAGE_BYTES * sum(count for count, _ in pending)
@@ -316,10 +275,34 @@ class Evictor(Service):
         waits = self.exceeded_s[1] < _SCORES_WAIT_S and not all(
             each in led or self._is_evicting(each) for each in self._replicas
         )
-        for replica in led:
-            found = self._evict(replica, {} if waits else quotas) or found
+        for replica in self._replicas:
+            shard, group = replica.shard.id, replica.group
+            demand = partial(self._demand, shard, {} if waits else quotas)
+            if replica in led:
+                found = self._evict(replica, demand) or found
+            elif group.leader_id is not None:
+                self._send(group.leader_id, EvictionRequest(shard, self._settings, group.applied, demand()))
         self._record_latency("eviction-cycle", self._now() - began_at)
         return found
+
+    def _demand(self, shard: int, quotas: dict[int, Quota]) -> Demand:
+        _, samples, cutoff = quotas.get(shard, Quota(0, self._samples))
+        return Demand(self._memory.share_of(shard, quotas), self._data.share_of(shard, quotas), samples, cutoff)
+
+    def _serve(self, request: EvictionRequest) -> None:
+        """Evicts for another node, unless this one is evicting for itself."""
+        shard = request.shard
+        replica = next((each for each in self._led() if each.shard.id == shard), None)
+        if replica is None or request.settings != self._settings or self._over_since is not None:
+            return
+        self._quotas.share_scores([replica], self._policy)
+        drops = replica.machine.db.track_drops()
+        replica.cleanup.start()
+        if not drops.knows_sizes or any(drops.pending_size()):  # the sender counts these pages as excess
+            self._freed_index.pop(shard, None)
+        elif request.applied >= self._freed_index.setdefault(shard, replica.group.applied):
+            nothing = self._demand(shard, {})
+            self._evict(replica, lambda: request.demand if request.settings == self._settings else nothing)
 
     def _is_evicting(self, replica: Replica) -> bool:
         return self._quotas.scores_of(replica.shard.id, self._policy) is not None
@@ -332,7 +315,7 @@ class Evictor(Service):
         others = [replica for replica in self._replicas if replica not in led]
         if others and all(map(_is_migrating, led)):  # a shard that receives or gives away slots may have no victims
             return True
-        is_early = self.exceeded_s[1] < _LEADERS_WAIT_S  # a leader that stays below its own limit never evicts
+        is_early = self.exceeded_s[1] < _LEADERS_WAIT_S  # a leader with other limits may never evict
         return any((is_early or self._is_evicting(each)) and self._has_victims(each) for each in others)
 
     def _leaders_can_evict(self) -> bool:
@@ -343,30 +326,29 @@ class Evictor(Service):
         has_victims = (_is_migrating(replica) or self._has_victims(replica) for replica in self._replicas)
         return not self._replicas or (all(has_victims) if self.is_full else any(has_victims))
 
-    def _evict(self, replica: Replica, quotas: dict[int, Quota]) -> bool:
-        """Proposes the eviction of the shard's share of the excess, if any. Returns False if it cannot make room."""
+    def _evict(self, replica: Replica, demand: Callable[[], Demand]) -> bool:
+        """Proposes the eviction of the current `demand`, if any. Returns False if the shard cannot make room."""
         shard, db = replica.shard.id, replica.machine.db
         drops = db.track_drops()
         replica.cleanup.start()
         if shard in self._evicting or not drops.knows_sizes or replica.handle.group is None:
             return True
-        if not (self._memory.excess_bytes or self._data.excess_bytes):  # removing the orphans will do
-            return True
-        memory, data = self._memory.share_of(shard, quotas), self._data.share_of(shard, quotas)
+        memory, data, samples, cutoff = demand()
         key_count = len(replica.engine)
         if count := max(memory.victim_count(key_count, KEY_BYTES), data.victim_count(key_count, 1)):
-            _, samples, cutoff = quotas[shard]
             now_ms = replica.machine.time.now_ms()
             if keys := victims(db, self._policy, min(VICTIMS_MAX, count), samples, self._rng, now_ms, cutoff):
                 self._evicting.add(shard)
-                drops.identify(keys).then(partial(self._propose, replica, drops, keys, quotas))
+                drops.identify(keys).then(partial(self._propose, replica, drops, keys, demand))
                 return True
-        return self._has_victims(replica)
+        are_orphans_enough = not (self._memory.excess_bytes or self._data.excess_bytes)
+        return are_orphans_enough or self._has_victims(replica)
 
-    def _propose(self, replica: Replica, drops: DropTracker, keys: list[bytes], quotas: dict[int, Quota]) -> None:
+    def _propose(self, replica: Replica, drops: DropTracker, keys: list[bytes], demand: Callable[[], Demand]) -> None:
         """Proposes the eviction of as many of `keys` as are needed now, which may be after a wait for the disk."""
         shard, db = replica.shard.id, replica.machine.db
-        excess = [limit.share_of(shard, quotas).excess_bytes for limit in (self._memory, self._data)]
+        memory, data, _, _ = demand()
+        excess = memory.excess_bytes, data.excess_bytes
         if db.drops is not drops or not replica.group.leader or not any(excess) or self._policy == NO_EVICTION:
             self._evicting.discard(shard)
             return
@@ -380,6 +362,7 @@ class Evictor(Service):
         if isinstance(outcome, int):
             self.evicted += outcome
         self._evicting.discard(replica.shard.id)
+        self._freed_index[replica.shard.id] = replica.group.applied
         replica.cleanup.start()
 
     # -- admission control
@@ -412,9 +395,11 @@ class Evictor(Service):
         oldest = self._now() - 3 * ANNOUNCE_INTERVAL_S
         self._announced_full = {shard: at for shard, at in self._announced_full.items() if at >= oldest}
 
-    def receive(self, sender: str, message: ShardFull | VictimScores | DataExceedsLimit) -> None:
+    def receive(self, sender: str, message: ShardFull | VictimScores | EvictionRequest | DataExceedsLimit) -> None:
         if isinstance(message, VictimScores):
             self._quotas.receive(message)
+        elif isinstance(message, EvictionRequest):
+            self._serve(message)
         elif isinstance(message, DataExceedsLimit):
             self._data_limit.receive(sender, message)
         else:

@@ -85,3 +85,22 @@ def test_a_node_is_full_if_the_leader_that_has_its_victims_does_not_evict() -> N
         wire("CONFIG SET max-data-bytes 10kb maxmemory-policy volatile-lru")
         sim.run_until(lambda: sim["a"].server.resources.evictor.is_full, seconds=15)
         assert wire("DBSIZE") == 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", ["volatile-lru", "allkeys-random"])
+def test_a_leader_below_its_limit_evicts_for_a_node_that_holds_other_shards(policy: str) -> None:
+    with Sim(nodes=4, shards=4, engine="bitcask", max_data_bytes=ROOM * 1040, maxmemory_policy=policy) as sim:
+        placement = [each.replicas for each in sim.world.cluster_map.topology.live_shards]
+        cached = next(shard for shard in range(4) if sim.leader(shard) != "a" and "a" in placement[shard])
+        other = next(shard for shard in range(4) if sim.leader(cached) not in placement[shard])
+        if sim.leader(other) != "a":
+            sim.transfer(other, "a")
+        wire, jobs = sim.connect("a"), sim.keys_of_shard(other, ROOM // 2, "job")
+        write(sim, wire, jobs)
+        write(sim, wire, sim.keys_of_shard(cached, 9 * ROOM // 10), "EX 3600")
+        sim.run(12)
+        used = [int(sim.info(name, "memory")["used_data_bytes"]) for name in sim.running]
+        assert 0.9 * ROOM * 1040 < max(used) <= ROOM * 1040
+        assert count(wire, jobs) >= (1 if policy == "volatile-lru" else 0.3) * len(jobs)
+        assert not sim.events("node_degraded")
