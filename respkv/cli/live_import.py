@@ -93,7 +93,7 @@ def _catch_up(following: Following, replications: list[Replication]) -> None:
             return
         if not is_busy:
             time.sleep(_IDLE_S)
-        if not (problem := following.copy_error or _objection(replications)):
+        if not (problem := following.copy_error or ("" if is_busy else _pause_reason(replications))):
             copied_at = time.monotonic()
         elif time.monotonic() - copied_at > _COPY_TIMEOUT_S:
             raise CannotContinue(problem)
@@ -104,8 +104,8 @@ def _final_state(replication: Replication) -> ReplicationState:
     return replication.source_state()
 
 
-def _objection(replications: list[Replication]) -> str:
-    return next((each.objection for each in replications if each.objection), "")
+def _pause_reason(replications: list[Replication]) -> str:
+    return next(filter(None, (each.objection or each.link_error for each in replications)), "")
 
 
 def describe_progress(following: Following) -> str:
@@ -127,8 +127,8 @@ def _describe_lag(following: Following, replications: list[Replication], masters
     if following.stale_count:
         return f"{counted(following.stale_count, 'key')} missing: {following.copy_error}"
     missing = sum(max(0, state.offset - each.consumed_offset) for each, state in states.items())
-    if objection := _objection(replications):
-        return f"paused with {human_bytes(missing)} missing: {objection}"
+    if reason := _pause_reason(replications):
+        return f"paused with {human_bytes(missing)} missing: {printable(reason)}"
     if not all(each.is_reading(state.id) for each, state in states.items()):
         return "resuming after a failover or restart of the source"
     return f"{human_bytes(missing)} missing" if missing else "nothing is missing"

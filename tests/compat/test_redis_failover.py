@@ -6,14 +6,18 @@ import json
 import os
 import signal
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.master import Master
+from respkv.admin.transfer.live.following import Following
+from respkv.admin.transfer.live.replication import Replication
+from respkv.admin.transfer.source import CannotContinue
 from respkv.cli import compare as comparing
-from respkv.cli import main
+from respkv.cli import live_import, main
 from respkv.tunables import Tunables
 from tests.compat.import_sources import PROGRAMS, WAIT_S, Connection, Sources, compare
 from tests.compat.test_standby_targets import following, output_of
@@ -130,6 +134,22 @@ def test_an_import_continues_at_the_listed_replica_that_is_promoted(sources, tar
     new.checked([("REPLICAOF", "NO", "ONE"), ("INCR", "count")])
     importer.finish()
     assert target("GET", "count") == b"2"
+
+
+def test_an_import_does_not_wait_for_ever_for_a_new_master_that_refuses_it(sources, monkeypatch):
+    monkeypatch.setattr(live_import, "_COPY_TIMEOUT_S", 0)
+    old = sources.server()
+    new = sources.replica(old)
+    new("ACL", "SETUSER", "default", "-psync")  # Redis does not replicate users
+    master = Master([old.address, new.address])
+    master.locate()
+    with closing(Replication(master)) as replication, replication.snapshot, Following([], master_count=1) as following:
+        following.add_master(replication)
+        send_signal(old, signal.SIGKILL)
+        new.checked([("REPLICAOF", "NO", "ONE"), ("SET", "key", 1)])
+        wait_until(lambda: "NOPERM" in replication.link_error, "the refusal", WAIT_S)
+        with pytest.raises(CannotContinue, match=f"cannot resume replication from {new.url}: NOPERM"):
+            live_import.finish(following, [replication], {})
 
 
 def test_an_import_fails_if_a_failover_discards_a_flush(sources, target):

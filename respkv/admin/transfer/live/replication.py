@@ -152,6 +152,7 @@ class Replication:
         self._retry_s = tunables.import_retry_s
         self.failure: ClientError | None = None  # why the stream has ended permanently
         self.objection = ""  # why the link stays closed for now
+        self.link_error = ""  # why the last attempt to resume the stream has failed
         self._presence = Presence(address, master.timeout_s)
         self._link = _Link(address)
         try:
@@ -280,8 +281,10 @@ class Replication:
             except CannotContinue as error:
                 self._fail(error)
                 return
-            except ClientError:
+            except ClientError as error:
+                self.link_error = f"cannot resume replication from {self.master.address}: {error}"
                 continue
+            self.link_error = ""
             if resync.offset is None:
                 self.id = resync.id or self.id  # the id changes when the source restarts
             else:
