@@ -52,8 +52,9 @@ class Freshness:
         elif kind in _RESPONSES:
             shard, request, status, replies = message[1:5]
             required = self._requests.pop((peer, node.name, kind, shard, request), 0)
-            if status == APPLIED and shard in node.replicas and any(type(each) is not RespError for each in replies):
-                self._check(shard, _reached(node.replicas[shard]), required, f"{node.name} answers {peer}")
+            reached = self.reached(node).of_shard  # a deposed leader may relay the replies of its successor
+            if status == APPLIED and shard in reached and any(type(each) is not RespError for each in replies):
+                self._check(shard, reached[shard], required, f"{node.name} answers {peer}")
 
     def required(self, node: SimNode) -> Indexes:
         """Returns what the replies must reflect to the commands that a client sends to `node` now."""
