@@ -26,7 +26,7 @@ def run_short(sim: Sim, name: str, resource: str, *, is_short: bool = True) -> N
         node.core.handles[0].refuse("files", Restriction(errors.misconf("files"), Growth.ADDS) if is_short else None)
     else:
         policy = "volatile-lru" if resource == "no victims" else "noeviction"
-        assert sim.call(name, f"CONFIG SET maxmemory {int(is_short)} maxmemory-policy {policy}") == b"OK"
+        assert sim.call(name, f"CONFIG SET maxmemory {100 * is_short} maxmemory-policy {policy}") == b"OK"
 
 
 def leader_and_term(sim: Sim) -> tuple[str, int]:
