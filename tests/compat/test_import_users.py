@@ -6,6 +6,8 @@ import pytest
 
 from respkv.cli import main
 from tests.compat.import_sources import PROGRAMS, Connection, Sources
+from tests.support.certificates import Authority
+from tests.support.cluster import free_ports
 from tests.support.running import respkv
 
 BILLING = "ACL", "SETUSER", "billing", "on", ">secret", "~billing:*", "&news", "+@read", "-keys", "(~log +set)"
@@ -72,6 +74,20 @@ def test_the_logins_of_the_operator_never_change(run, source, target, monkeypatc
     assert "kept the existing users 'admin', 'default'" in output
     assert "accepts clients without a password" in output
     assert target.ask([("AUTH", "admin", "own"), ("AUTH", "default", "any")]) == [b"OK"] * 2
+
+
+@pytest.mark.slow
+def test_the_user_of_the_operators_certificate_never_changes(source, tmp_path, capsys):
+    authority, tls_port = Authority(tmp_path), free_ports(1)
+    certificate, key = authority.issue("node")
+    tls = {"port": tls_port, "cert-file": certificate, "key-file": key, "ca-cert-file": authority.file}
+    options = (f"--tls-{name}={value}" for name, value in (tls | {"auth-clients-user": "CN"}).items())
+    source("ACL", "SETUSER", "operator", "off")
+    with respkv(tmp_path, *options) as port, Connection(port) as target:
+        target("ACL", "SETUSER", "operator", "on", "~*", "+@all")
+        flags = "--once", "--users", "--replace", *authority.tool_flags("operator")
+        assert main(["import", source.url, "--url", f"rediss://localhost:{tls_port}", *flags]) == 0
+        assert "kept the existing users 'operator'" in capsys.readouterr().err
 
 
 def test_the_users_of_a_backup_name_those_that_they_replace(source, target, tmp_path, capsys):

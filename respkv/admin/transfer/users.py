@@ -98,7 +98,8 @@ def plan_users(sources: Sequence[Address], target: Address, *, replaces: bool, k
             raise ClientError(f"respkv does not accept the rules of the user {listed([name])}; change them", "ERR")
     existing = _users_at(target)
     differing = _differing(users, existing)
-    kept = [name for name in differing if keeps_existing or name in (DEFAULT, target.user.encode())]
+    protected = DEFAULT, _own_name(target)
+    kept = [name for name in differing if keeps_existing or name in protected]
     replaced = [name for name in differing if name not in kept]
     if replaced and not replaces:
         raise ClientError(
@@ -149,8 +150,16 @@ def _differing(users: Mapping[bytes, list[bytes]], others: Mapping[bytes, list[b
     return [name for name in users if name in others and _effect(name, users[name]) != _effect(name, others[name])]
 
 
+def _own_name(address: Address) -> bytes:
+    """Returns the user that `address` logs in as, which a client certificate may decide."""
+    name = address.user.encode() or DEFAULT
+    with ReadingPipeline(address) as server, ignoring_refusal():
+        name = server.call("ACL", "WHOAMI")
+    return name
+
+
 def _set_users(users: Mapping[bytes, list[bytes]], address: Address) -> None:
-    own_name = address.user.encode() or DEFAULT
+    own_name = _own_name(address)
     with ReadingPipeline(address) as server:
         for name in sorted(users, key=own_name.__eq__):  # the connection's own user may lose the permission
             try:
