@@ -58,16 +58,22 @@ class _Answer(NamedTuple):
 def is_sentinel(address: Address, options: SentinelOptions) -> bool:
     """Whether the server is a Sentinel, which lacks ECHO. Raises ClientError if it does not answer.
 
-    Redis rejects an unknown command without a login, but Valkey needs one.
+    Redis rejects an unknown command without a login, so it gets no password here. Valkey needs one.
     """
     logins = (address.user, address.password), options.login(address)
     with Client(replace(address, password=""), ANSWER_S) as server:
         refusal = _refusal(server, "ECHO", "")
+        if error_code(refusal) == "NOAUTH" and _lacks_sentinel_command(server):
+            return False
         for user, password in dict.fromkeys(logins):
             if password and error_code(refusal) == "NOAUTH":
                 _refusal(server, "AUTH", *filter(None, [user]), password)
                 refusal = _refusal(server, "ECHO", "")
-        return is_unknown_command(refusal) and not is_unknown_command(_refusal(server, "SENTINEL", "MASTERS"))
+        return is_unknown_command(refusal) and not _lacks_sentinel_command(server)
+
+
+def _lacks_sentinel_command(server: Client) -> bool:
+    return is_unknown_command(_refusal(server, "SENTINEL", "MASTERS"))
 
 
 def _refusal(server: Client, *command: str) -> ClientError | None:

@@ -13,6 +13,7 @@ import pytest
 
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.master import Master
+from respkv.admin.sentinels import SentinelOptions, is_sentinel
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Replication
 from respkv.admin.transfer.source import CannotContinue
@@ -86,6 +87,13 @@ def test_sentinels_have_their_own_login_and_may_monitor_several_masters(sources,
     words += "--sentinel-master", "app"
     assert (main(["compare", *words]), main(["import", *words, "--once"]), main(["compare", *words])) == (1, 0, 0)
     assert "secret" not in "".join(capsys.readouterr())
+
+
+def test_a_data_server_does_not_get_the_password_of_the_sentinels(sources, target):
+    for server in (sources.server(), target):
+        server.checked([("CONFIG", "SET", "requirepass", "data-secret"), ("AUTH", "data-secret")])
+        assert not is_sentinel(server.address, SentinelOptions(password="own-secret"))
+        assert server("ACL", "LOG") == []
 
 
 def test_sentinels_and_their_master_are_reached_over_tls(sources, target, tmp_path):
