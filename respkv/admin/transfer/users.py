@@ -152,10 +152,9 @@ def _differing(users: Mapping[bytes, list[bytes]], others: Mapping[bytes, list[b
 
 def _own_name(address: Address) -> bytes:
     """Returns the user that `address` logs in as, which a client certificate may decide."""
-    name = address.user.encode() or DEFAULT
-    with ReadingPipeline(address) as server, ignoring_refusal():
-        name = server.call("ACL", "WHOAMI")
-    return name
+    with ReadingPipeline(address) as server:
+        reply = server.ask([("ACL", "WHOAMI")])[0]
+    return reply if isinstance(reply, bytes) else address.user.encode() or DEFAULT
 
 
 def _set_users(users: Mapping[bytes, list[bytes]], address: Address) -> None:
