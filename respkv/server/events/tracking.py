@@ -14,7 +14,8 @@ of such a key follows the replies to all scripts in flight, because any of them 
 
 With NOLOOP, a client gets no invalidation for a change that has its client mark, and the key stays tracked.
 
-With REDIRECT, an invalidation can overtake the reply to a read of the new value. The key then stays tracked too.
+With REDIRECT, an invalidation can overtake the reply to a read of its key. That reply may have the new value, so the
+key stays tracked. It may also have the old one, if it has waited for another shard, so the invalidation is repeated.
 """
 
 from __future__ import annotations
@@ -94,6 +95,7 @@ class Tracking:
         self._items_at_tick = 0
         self._mark_prefix = process.encode() + b":"
         self._placement = Placement()
+        self._overtaken: defaultdict[Tracker, set[bytes]] = defaultdict(set)  # the keys to invalidate after their reads
         self._prefixes: dict[bytes, dict[int, None]] = {}
         self._prefix_lengths: Counter[int] = Counter()  # the number of prefixes of each length
         self._fully_invalidated: set[int] = set()  # in this loop iteration, and since the client's last read
@@ -150,6 +152,15 @@ class Tracking:
         self._departed = {client for client in self._departed if not self._remove_items(client, target)}
         self.evict()
         self._items_at_tick = self.items
+        self._repeat_invalidations()
+
+    def _repeat_invalidations(self) -> None:
+        overtaken, self._overtaken = self._overtaken, defaultdict(set)
+        for tracker, keys in overtaken.items():
+            if unanswered := set(self._placement.reading(tracker.connection, keys)):
+                self._overtaken[tracker] = unanswered
+            if answered := sorted(keys - unanswered):
+                self._invalidate(tracker.connection.session.id, answered)
 
     def _remove_items(self, client: int, target: int) -> bool:
         """Removes a client's table entries while `items` exceeds `target`. Returns whether all are gone."""
@@ -271,10 +282,12 @@ class Tracking:
             if tracker is None or tracker.bcast:
                 continue
             is_own = tracker.noloop and tracker.mark == mark
-            if is_own or (tracker.redirect and self._placement.reading(tracker.connection, {key})):
-                self._track_again(shard, key, client)
             if is_own:
+                self._track_again(shard, key, client)
                 continue
+            if tracker.redirect and self._placement.reading(tracker.connection, {key}):
+                self._track_again(shard, key, client)
+                self._overtaken[tracker].add(key)
             if not self._place(tracker, key) or (key in tracker.script_reads and self._awaits_script(tracker)):
                 self._invalidate(client, [key])
             tracker.script_reads.discard(key)
@@ -319,6 +332,7 @@ class Tracking:
                     tracker.holds.discard(shard)
                 for key in self._placement.reading(tracker.connection, keys_of[client]):
                     self._track_again(shard, key, client)
+                    self._overtaken[tracker].add(key)
             else:
                 tracker.holds.clear()
                 tracker.script_reads.clear()

@@ -116,8 +116,8 @@ def test_a_read_that_is_repeated_does_not_see_the_later_write_of_its_client():
         assert (reply_after(sim, news, client), client.reply()) == (b"new", b"OK")
 
 
-@finds("tracked_reads_held")
-def test_no_invalidation_overtakes_the_value_that_it_invalidates():
+@finds("overtaken_value_stays_cached")
+def test_a_redirected_invalidation_is_repeated_after_the_value_that_it_has_overtaken():
     """A client would cache that value for ever."""
     with Sim(shards=2, follow_clients=False) as sim:
         sim.transfer(1, "a")
@@ -128,12 +128,13 @@ def test_no_invalidation_overtakes_the_value_that_it_invalidates():
         assert reader(f"CLIENT TRACKING ON REDIRECT {listener_id}") == b"OK"
         acks = sim.hold(ACK, where=lambda message: message[1] == 1)
         reader.send(f"MGET {keys[0]} {keys[1]}")
-        sim.run(0.001)
-        writer = sim.send("a", f"SET {keys[0]} new")
-        sim.run(0.05)
-        is_overtaken = listener.has_reply and not reader.has_reply
+        sim.run(0.02)
+        assert sim.call("a", f"SET {keys[0]} new") == b"OK"
+        invalidation = [b"message", b"__redis__:invalidate", [keys[0].encode()]]
+        assert listener.reply() == invalidation
+        assert not listener.socket.wait(0.2)
         acks.release()
-        assert (reader.reply()[0] == b"new" or not is_overtaken, writer.reply()) == (True, b"OK")
+        assert (reader.reply(), listener.outcome(within_s=0.2)) == ([None, None], invalidation)
 
 
 @finds("two_of_five_confirm", "one_follower_confirms")

@@ -13,6 +13,7 @@ from respkv.raft.replication import Replicator
 from respkv.raft.timing import EXPIRED
 from respkv.server.dispatch import runner
 from respkv.server.dispatch.batched.held import HeldReads
+from respkv.server.events.tracking import Tracking
 from respkv.shard.pipeline.ahead import EntriesInFlight
 from respkv.shard.pipeline.confirmations import Confirmations
 from respkv.shard.pipeline.leader_hint import LeaderHint
@@ -82,9 +83,9 @@ def held_reads_overtaken(replace: Replace) -> None:
     replace(runner, "has_held_reads", lambda connection: False)
 
 
-@mutation("the reads of a client with CLIENT TRACKING are held")
-def tracked_reads_held(replace: Replace) -> None:
-    replace(runner, "_TRACKER", lambda connection: None)
+@mutation("an invalidation that has overtaken the reply with the old value is not repeated")
+def overtaken_value_stays_cached(replace: Replace) -> None:
+    replace(Tracking, "_repeat_invalidations", lambda self: None)
 
 
 # --- forwarded reads ---
