@@ -19,7 +19,7 @@ def test_only_control_characters_and_invalid_bytes_are_escaped() -> None:
     assert printable("größe 日本 \\".encode() + b"\xff\n") == r"größe 日本 \\xff\n"
 
 
-@pytest.mark.parametrize(("command", "count"), [("status", 4), ("top --once --every 0", 6)])
+@pytest.mark.parametrize(("command", "count"), [("status", 4), ("top --once --every 0", 7)])
 def test_tables_show_text_literally(
     command: str, count: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -44,6 +44,7 @@ def outlet() -> Iterator[tuple[Callable[[bytes], None], Held, socket.socket]]:
         transport = Held()
         writer = ReplyWriter(SimpleNamespace(writes=0), wake=lambda: None)
         connection = cast("Any", SimpleNamespace(transport=transport, direct_fd=here.fileno(), writer=writer))
+        connection.session = SimpleNamespace(sent_bytes=0)
         connection.is_quiet = False
         connection.send = lambda data: Connection.send(connection, data)
 

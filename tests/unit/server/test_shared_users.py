@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from respkv.commands.core.table import Growth
+from respkv.acl.user import User
+from respkv.commands.core.table import Growth, resolve
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import SystemRecord
 from respkv.net.schema import BadMessage
@@ -17,6 +18,7 @@ from respkv.reply import OK, RespError
 from respkv.server.auth.users import USERS_ACK, USERS_RECORD
 from respkv.server.auth.users_file import has_stored_users, write_record
 from respkv.server.commands.acl import acl_deluser
+from respkv.server.session.session import Session
 from respkv.shard.pipeline.admission import Restriction
 from tests.support import virtual_time
 from tests.support.system_record import Shard
@@ -25,6 +27,11 @@ from tests.unit.server.user_fakes import Node, run_loop
 
 ALICE = b"user alice on nopass resetchannels -@all\n"
 BOB = b"user bob off resetchannels -@all\n"
+
+
+def deletion_of_bob(answers: list[Any]) -> Any:
+    args, session = [b"ACL", b"DELUSER", b"bob"], Session(cluster_view=False, user=User(b"admin"), authenticated=True)
+    return SimpleNamespace(spec=resolve(args), args=args, session=session, later_exclusive=lambda: answers.append)
 
 
 @on_virtual_time
@@ -87,7 +94,7 @@ async def test_deleting_a_user_that_only_shard_0_knows_deletes_it(tmp_path: Path
     shard, answers = Shard(), []
     shard.record = SystemRecord(1, BOB)
     node = Node(tmp_path, shard)
-    call: Any = SimpleNamespace(args=[b"ACL", b"DELUSER", b"bob"], later_exclusive=lambda: answers.append)
+    call = deletion_of_bob(answers)
     for _ in range(2):
         acl_deluser(call, node.shared_users)
         await run_loop()
@@ -98,7 +105,7 @@ async def test_deleting_a_user_that_only_shard_0_knows_deletes_it(tmp_path: Path
 async def test_no_reply_rests_on_a_copy_whose_successor_is_unparsable(tmp_path: Path) -> None:
     shard, answers = Shard(SystemRecord(1, b"user bob on rule-of-a-later-release\n")), []
     node = Node(tmp_path, shard)
-    call: Any = SimpleNamespace(args=[b"ACL", b"DELUSER", b"bob"], later_exclusive=lambda: answers.append)
+    call = deletion_of_bob(answers)
     acl_deluser(call, node.shared_users)
     await run_loop()
     assert "cannot read the stored users" in str(answers[0])
@@ -111,7 +118,7 @@ async def test_no_reply_rests_on_a_copy_whose_successor_is_unparsable(tmp_path: 
 async def test_deleting_nobody_leaves_the_configured_users_in_force(tmp_path: Path) -> None:
     shard, answers = Shard(), []
     node = Node(tmp_path, shard, user=("alice on >secret",))
-    call: Any = SimpleNamespace(args=[b"ACL", b"DELUSER", b"bob"], later_exclusive=lambda: answers.append)
+    call = deletion_of_bob(answers)
     acl_deluser(call, node.shared_users)
     await run_loop()
     assert (answers, shard.record.version) == ([0], 0)
