@@ -15,6 +15,7 @@ from respkv.server.clients.buffers import Buffers, measure
 from respkv.server.clients.capacity import ClientCapacity, ProbeResponse
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.departures import Departures
+from respkv.server.clients.pops import awaits_pop
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.clients.sockets import keep_alive
 from respkv.system.clock import Clock
@@ -159,25 +160,23 @@ class ClientRegistry(Mapping[int, Connection]):
                 heapq.heappush(self._seen, (session.last_at, session.id))
             elif is_waiting or session.subscriptions is not None or session.monitors:
                 heapq.heappush(self._seen, (now, session.id))
-            else:
+            elif connection.closing:
                 connection.abort()
+            else:  # a late reply may have just been written, so the client gets another `timeout` to read it
+                connection.close_now()
+                heapq.heappush(self._seen, (now, session.id))
 
     def close_surplus(self) -> None:
         """Closes the longest-idle connections until no more than `maxclients` remain.
 
         Those that are closing come first: they keep their descriptors for as long as the client does not read.
+        Those that wait for a pop come last.
         """
         surplus = len(self) - self._config.config.maxclients
         if surplus > 0:
-            chosen = sorted(self.values(), key=lambda each: (not each.closing, each.session.last_at))[:surplus]
+            ranked = sorted(self.values(), key=lambda each: (awaits_pop(each), not each.closing, each.session.last_at))
+            chosen = ranked[:surplus]
             if count := sum(not connection.closing for connection in chosen):
                 log.warning("clients_closed", count=count, reason=NEEDED_FOR_FILES)
             for connection in chosen:
                 connection.abort()
-
-    def close_blocked(self) -> None:
-        """Cancels every blocking command and closes its connection."""
-        for connection in list(self.values()):
-            if connection.blocked is not None:
-                connection.blocked.cancel()
-                connection.close_now()

@@ -19,6 +19,7 @@ from respkv.peers.service import Service
 from respkv.reply import RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.capacity import ClientCapacity
+from respkv.server.clients.pops import awaits_pop
 from respkv.server.clients.registry import NEEDED_FOR_FILES, ClientRegistry
 from respkv.server.clients.sockets import is_loopback_client, keep_alive
 from respkv.server.host.endpoints import Endpoints
@@ -218,25 +219,30 @@ class Sentinel(Service):
         problem = self._readiness.problem()
         if self._is_replaced:  # by now the other nodes name the successor too
             self._is_replaced = False
-            self._close_data_clients("SENTINEL FAILOVER has replaced this one")
+            self._close_data_clients("SENTINEL FAILOVER has replaced this one", has_failed=False)
         if problem is None:
             self._has_been_ready, self._has_closed_clients = True, False
         elif self._has_been_ready:  # before that no client was sent here, and commands may wait for the first leader
-            self._close_data_clients(problem)
+            self._close_data_clients(problem, has_failed=True)
 
-    def _close_data_clients(self, problem: str) -> None:
+    def _close_data_clients(self, problem: str, *, has_failed: bool) -> None:
         """Disconnects the clients of `port` and `tls-port`, because only that makes them ask for the master again.
 
         The first call closes them all. Peers may still report this node as the master for a few seconds, so later calls
         close the clients that have come back and are waiting for a reply or for Pub/Sub messages. INFO and health
         checks keep working.
+
+        Commands in flight get their replies first. If the node `has_failed`, those are late, so only pops wait.
         """
         closed = 0
         for connection in list(self._data_clients.values()):
             session = connection.session
             is_waiting = connection.reply_queue or connection.blocked is not None or session.subscriptions is not None
             if not (session.cluster_view or session.is_unix) and (is_waiting or not self._has_closed_clients):
-                connection.abort()
+                connection.revoke()
+                if has_failed and not awaits_pop(connection):
+                    connection.drop_later_commands()
+                    connection.close_now()
                 closed += 1
         if not self._has_closed_clients:
             self._has_closed_clients = True

@@ -56,6 +56,11 @@ class Caller:
         """Those whose commands must keep their order: usually the `client`."""
         return (self.client,)
 
+    @property
+    def pipeline(self) -> Sequence[list[bytes]]:
+        """All commands of a client's pipeline batch, as it has sent them. They may be in several batches of a shard."""
+        return ()
+
     def client_of(self, token: int) -> Any:
         """Returns the client of the command that was submitted with `token`."""
         return self.client

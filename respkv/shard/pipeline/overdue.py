@@ -7,11 +7,11 @@ and its node keeps waiting to push the element back (`respkv.shard.pipeline.unde
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from respkv import errors
-from respkv.commands.core.table import COMMANDS
+from respkv.commands.core.table import COMMANDS, find, spec_keys
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.operations import TRANSACTIONS, can_read, keys_of
@@ -45,15 +45,30 @@ def _separate_poppers(batch: ClientBatch) -> list[Caller]:
     """Returns the callers of this node's clients that may pop in `batch`. None of them serves another client."""
     poppers: dict[Caller, None] = {}
     read_keys: dict[Any, set[bytes]] = defaultdict(set)
+    trimming = {caller for caller in set(batch.callers) if _removes_what_it_reads(caller.pipeline)}
     for position, (args, (caller, token)) in enumerate(zip(batch.commands, batch.sinks, strict=True)):
         client = caller.client_of(token)
-        if caller.on_overdue is None and not isinstance(client, str) and may_pop(args, read_keys[client]):
+        is_client = caller.on_overdue is None and not isinstance(client, str)
+        if is_client and (caller in trimming or may_pop(args, read_keys[client])):
             batch.sinks[position] = own, _ = caller.separate(token)
             poppers[own] = None
             if own is not caller:
                 own.pending += 1
                 batch.callers.append(own)
     return list(poppers)
+
+
+def _removes_what_it_reads(pipeline: Sequence[list[bytes]]) -> bool:
+    """Whether it pops with two commands, such as LRANGE and LTRIM, which may be in different batches."""
+    read_keys: set[bytes] = set()
+    for args in pipeline:
+        if (spec := find(args[0])) is None or not spec.arity_ok(len(args)):
+            continue
+        if spec.is_readonly:
+            read_keys.update(spec_keys(spec, args))
+        elif any("delete" in each.access for each in spec.key_specs) and read_keys.intersection(spec_keys(spec, args)):
+            return True
+    return False
 
 
 def may_pop(args: list[bytes], read_keys: set[bytes]) -> bool:

@@ -46,7 +46,8 @@ def test_shutdown_transfers_leadership_then_drains_clients_then_peers() -> None:
     client.close_when_drained.side_effect = lambda: events.append("close")
     node.core.server.clients = {1: client}
     asyncio.run(Node._shut_down(node))
-    assert events == [node._is_transferring, "close", node._busy, "leave", node._has_pending_responses]
+    pops = node.core.server.has_pending_pops
+    assert events == [node._is_transferring, "close", node._busy, pops, "leave", node._has_pending_responses]
 
 
 @pytest.mark.parametrize(
