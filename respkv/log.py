@@ -35,7 +35,7 @@ KINDS_MAX: Final = 2000
 _BURSTS: Final = {
     **dict.fromkeys(("cross_protocol_scripting", "slow_command"), 1),
     # Each names other data that an operator must restore, and one fault can cause thousands.
-    **dict.fromkeys(("undelivered_element", "key_unavailable", "standby_key_kept"), 10_000),
+    **dict.fromkeys(("undelivered_element", "unconfirmed_element", "key_unavailable", "standby_key_kept"), 10_000),
 }
 _KIND_FIELDS: Final = ("shard", "user", "database")  # so that one user's flushes do not hide another's
 _ADVICE_FIELDS: Final = frozenset(("error", "problem", "reason", "remedy", "warning"))  # only these have suggestions

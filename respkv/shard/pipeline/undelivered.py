@@ -3,8 +3,8 @@
 The client's node pushes such an element back (`respkv.shard.pipeline.blocked`). So that it is neither lost nor
 duplicated, a pop or push that times out in flight is tracked until its outcome is known, and a push is repeated only if
 it was not applied. A stopping node waits for both. The event `undelivered_element` is logged if the key has changed its
-type, if an outcome cannot be found out any more, or if the node stops first. The leader logs it if its link to the
-client's node closes before the reply is confirmed (`respkv.server.host.waiter_nodes`).
+type, if an outcome cannot be found out any more, or if the node stops first. The leader logs it if the client's
+node has failed before it confirmed the reply (`respkv.server.host.waiter_nodes`).
 """
 
 from __future__ import annotations
@@ -37,40 +37,43 @@ def log_undelivered(command: list[bytes], error: RespError) -> None:
     """Logs that the elements which `command` pops or pushes back may be lost. Other commands lose none."""
     database, words = command_of(command)
     if words[0] in _POPS or words[0] in _PUSHES:
-        _log(words[0], database, keys_of(words), words[2:] if words[0] in _PUSHES else [], error.text)
+        elements = words[2:] if words[0] in _PUSHES else []
+        log.error("undelivered_element", **_fields(words[0], database, keys_of(words), elements), reason=error.text)
 
 
-def log_unconfirmed(delivery: Delivery) -> None:
-    """Logs that the elements which `delivery` has consumed may be lost, because its node has not confirmed it.
+def log_unconfirmed(delivery: Delivery, *, has_failed: bool) -> None:
+    """Logs the elements which `delivery` has consumed, because its node has not confirmed it.
 
+    They may be lost only if that node `has_failed`. Otherwise it delivers them, pushes them back or logs them itself.
     BLMOVE, and XREADGROUP without NOACK, keep a copy and lose none.
     """
     database, words = command_of(delivery.command)
     if words[0] == PEEK_OP:
         return
     push = undo_pop_command(words, delivery.reply)
-    reason = f"the link to the client's node {delivery.node} closed before that node confirmed the reply"
     for key, elements in noack_ids(words, delivery.reply) if push is None else [(push[1], push[2:])]:
-        _log(words[0], database, [key], elements, reason)
+        fields = _fields(words[0], database, [key], elements) | {"peer": delivery.node}
+        if has_failed:
+            log.error("undelivered_element", **fields, reason="the client's node failed before it confirmed the reply")
+        else:
+            log.warning("unconfirmed_element", **fields, remedy="do not push it again unless that peer has failed")
 
 
-def _log(name: bytes, database: int, keys: Sequence[bytes], elements: Sequence[bytes], reason: str) -> None:
-    """Logs the event. It has the `elements` themselves, because the keyspace may hold no other trace of them."""
+def _fields(name: bytes, database: int, keys: Sequence[bytes], elements: Sequence[bytes]) -> dict[str, Any]:
+    """Returns an event's fields. It has the `elements` themselves, because the keyspace may hold no trace of them."""
     shown, room = [], LOGGED_BYTES_MAX
     for element in elements:
         shown.append(_text(element[:room]) + ("..." if len(element) > room else ""))
         room -= len(element) + 1
         if room < 0:
             break
-    log.error(
-        "undelivered_element",
-        command=name.decode().lower(),
-        database=database,
-        keys=list(map(_text, keys)),
-        elements=shown,
-        omitted=len(elements) - len(shown),
-        reason=reason,
-    )
+    return {
+        "command": name.decode().lower(),
+        "database": database,
+        "keys": list(map(_text, keys)),
+        "elements": shown,
+        "omitted": len(elements) - len(shown),
+    }
 
 
 def _text(word: bytes) -> str:

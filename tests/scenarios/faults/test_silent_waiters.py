@@ -53,7 +53,7 @@ def test_an_element_that_is_consumed_right_after_the_cut_is_logged_unless_a_copy
     sim.isolate("b")
     sim.call("a", write)
     sim.run(DEAD_AFTER_S + 1)
-    logged = [(each["on"], each["keys"], each["elements"]) for each in sim.events("undelivered_element")]
+    logged = [(each["on"], each["keys"], each["elements"]) for each in sim.events("unconfirmed_element")]
     assert logged == ([] if elements is None else [("a", [write.split()[1]], elements)])
 
 
@@ -119,7 +119,7 @@ def test_a_former_leader_logs_the_element_that_it_has_popped(sim):
     sim.isolate("b")
     sim.call("a", "RPUSH jobs " + "x" * (LOGGED_BYTES_MAX + 1))
     sim.transfer(0, "c")
-    assert sim.run_until("undelivered_element", on="a")["elements"] == ["x" * LOGGED_BYTES_MAX + "..."]
+    assert sim.run_until("unconfirmed_element", on="a")["elements"] == ["x" * LOGGED_BYTES_MAX + "..."]
 
 
 @pytest.mark.parametrize("notice", [True, False])
@@ -128,7 +128,7 @@ def test_a_pop_that_did_not_have_to_wait_is_logged_too(sim, notice):
     sim.send("b", "SELECT 2", "BLPOP jobs 0")
     sim.run_until(lambda: sim.handle("a").inflight.proposals)
     sim.isolate("b", notice=notice)
-    logged = sim.run_until("undelivered_element", on="a")
+    logged = sim.run_until("unconfirmed_element", on="a")
     assert (logged["database"], logged["keys"], logged["elements"]) == (2, ["jobs"], ["job"])
 
 
@@ -139,4 +139,31 @@ def test_a_delivered_element_is_not_logged_when_its_node_fails(sim):
     sim.run(0.02)
     sim.kill("b")
     sim.run(DEAD_AFTER_S + 1)
+    assert sim.events("unconfirmed_element") == []
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+def test_an_unconfirmed_element_is_undelivered_only_if_its_node_has_failed(sim, restarts):
+    worker = block(sim, "b")
+    sim.isolate("b")
+    sim.call("a", "RPUSH jobs job")
+    sim.run_until("unconfirmed_element", on="a")
+    if restarts:
+        sim.restart("b")
+    sim.heal()
+    sim.run(3)
+    assert restarts or worker.reply() == [b"jobs", b"job"]
+    assert [each["elements"] for each in sim.events("undelivered_element")] == ([["job"]] if restarts else [])
+
+
+@pytest.mark.parametrize("frozen", ["ac", "bc"])
+@pytest.mark.parametrize("delay_s", [0, 0.002])
+def test_an_element_that_returns_after_a_loss_of_the_majority_is_not_logged_as_undelivered(sim, frozen, delay_s):
+    sim.call("a", "RPUSH jobs job")
+    worker = sim.send("b", "BLPOP jobs 2")
+    sim.run(delay_s)
+    for name in frozen:
+        sim[name].pause(8.0)
+    sim.run(15)
+    assert (worker.reply() == [b"jobs", b"job"]) + sim.call("a", "LLEN jobs") == 1
     assert sim.events("undelivered_element") == []

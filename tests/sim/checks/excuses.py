@@ -16,7 +16,7 @@ The excuses, and the causes that they require:
 - Element pending when its node died: a fault killed the worker's node while it awaited the outcome of the abandoned
   pop, or of the push that returns that element.
 - Element sent after the disconnect: the node was paused or busy, and wrote that element to the socket.
-- Element logged as lost: any fault or leader change, and an `undelivered_element` event for that element or its pop.
+- Element logged as lost: any fault or leader change, and `undelivered_element` or `unconfirmed_element` for it.
 - Unknown pop: its node lacks a part of the log; or, during any fault or leader change, it has waited as long as a pop
   may, or is a blocking one, whose element is pushed back.
 - Message before SUBSCRIBE: a transaction or script that was sent before SUBSCRIBE was acknowledged has a late message.

@@ -101,7 +101,7 @@ class JobQueue:
         return any(
             not each["elements"] or element.decode().rstrip(".") in [name.rstrip(".") for name in each["elements"]]
             for each in self._world.logs
-            if each["event"] == "undelivered_element" and self.waiting.decode() in each["keys"]
+            if each["event"] in ("undelivered_element", "unconfirmed_element") and self.waiting.decode() in each["keys"]
         )
 
 
