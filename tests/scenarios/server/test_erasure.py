@@ -144,6 +144,29 @@ def test_deleted_values_leave_all_files_and_nothing_else_changes(engine: str, no
         assert sim.call(last, "DEBUG DIGEST") == digest
 
 
+@pytest.mark.parametrize(("engine", "nodes"), [("bitcask", 1), pytest.param("rocksdb", 3, marks=pytest.mark.slow)])
+def test_the_text_of_flushed_scripts_and_of_removed_libraries_leaves_all_files(engine: str, nodes: int) -> None:
+    secrets = {name: noise(name).encode() for name in ("script", "deleted", "replaced")}
+
+    def library(name: str, text: str) -> str:
+        return f"#!lua name={name}\nredis.register_function('{name}', function() return '{text}' end)"
+
+    with Sim(nodes=nodes, shards=2, engine=engine) as sim:
+        client = sim.client(sim.running[-1])
+        client.eval(f"return redis.call('set', 'e', '{noise('script')}')", 0)
+        client.delete("e")
+        for name in ("deleted", "replaced"):
+            client.function_load(library(name, noise(name)))
+        assert erase(sim, "a") == "ok"
+        assert holders(directory_of(sim, "a"), secrets).keys() == secrets.keys()
+        client.script_flush()
+        client.function_delete("deleted")
+        client.function_load(library("replaced", "new"), replace=True)
+        for node in sim.running:
+            assert erase(sim, node) == "ok"
+            assert holders(directory_of(sim, node), secrets) == {}
+
+
 def test_a_sorted_set_forgets_the_members_at_which_its_pages_began() -> None:
     members = others(400)
     with Sim(nodes=1, tunables=SMALL_PAGES) as sim:
