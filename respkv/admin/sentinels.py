@@ -18,7 +18,7 @@ from respkv.errors import is_unknown_command
 from respkv.printable import printable
 
 SENTINEL_AUTH_VARIABLE: Final = "RESPKVCLI_SENTINEL_AUTH"
-LOGIN_REMEDY: Final = f"a Sentinel needs its password in {SENTINEL_AUTH_VARIABLE}, and its user in --sentinel-user"
+LOGIN_REMEDY: Final = f"a Sentinel with a login of its own needs {SENTINEL_AUTH_VARIABLE}, and perhaps --sentinel-user"
 NO_MASTER: Final = "MASTERDOWN"
 """The code of a ClientError that says that no server is known to have the current data."""
 _DOWN: Final = frozenset((b"s_down", b"disconnected"))
@@ -70,6 +70,12 @@ def is_sentinel(address: Address, options: SentinelOptions) -> bool:
                 _refusal(server, "AUTH", *filter(None, [user]), password)
                 refusal = _refusal(server, "ECHO", "")
         return is_unknown_command(refusal) and not _lacks_sentinel_command(server)
+
+
+def may_be_sentinel(address: Address) -> bool:
+    """Whether a server that refuses the login could be a Sentinel. Redis tells without a login, but Valkey does not."""
+    with Client(replace(address, password=""), ANSWER_S) as server:
+        return not _lacks_sentinel_command(server)
 
 
 def _lacks_sentinel_command(server: Client) -> bool:

@@ -87,7 +87,11 @@ def _sentinel(configs: Sequence[Config]) -> list[str]:
     if not configs:
         return []
     sentinels = ", ".join(f'("{config.self_node.host}", {config.sentinel_port})' for config in configs)
-    return [f'redis.Sentinel([{sentinels}]).master_for("{configs[0].sentinel_master_name}"{_password(configs[0])})']
+    first, login = configs[0], ""
+    if first.sentinel_password:
+        user = "" if first.sentinel_username == "default" else f'"username": {first.sentinel_username!r}, '
+        login = f', sentinel_kwargs={{{user}"password": getpass.getpass("Sentinel password: ")}}'
+    return [f'redis.Sentinel([{sentinels}]{login}).master_for("{first.sentinel_master_name}"{_password(first)})']
 
 
 def _password(config: Config) -> str:

@@ -35,7 +35,8 @@ def run_compare(
     old = Master(sources, sentinel, print_error)
     new = Master([target_address(each, only_database) for each in split_list(url)], sentinel, print_error)
     try:
-        check_login(old.locate())
+        old.locate()
+        check_login(old)
         new.locate()
         result = old.read(lambda _source: new.read(lambda _target: _compare(old, new, only_database)))
     except ClientError as error:

@@ -21,7 +21,7 @@ from respkv.admin.backup.target import refuse_standby
 from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.master import Master
 from respkv.admin.overview import query_node
-from respkv.admin.sentinels import LOGIN_REMEDY, NO_OPTIONS, SentinelOptions
+from respkv.admin.sentinels import LOGIN_REMEDY, NO_OPTIONS, SentinelOptions, may_be_sentinel
 from respkv.admin.transfer import OnIncomplete
 from respkv.admin.transfer.declarations import Command
 from respkv.admin.transfer.export.exporting import write_export
@@ -218,7 +218,7 @@ def _import_file(path: Path | None, job: Import, *, with_users: bool) -> None:
 def _import_server(master: Master, job: Import, *, once: bool, with_users: bool) -> None:
     """Imports a running server, or all masters of a Redis Cluster."""
     address, target = master.locate(), job.target[0]
-    check_login(address)
+    check_login(master)
     with _explain_permission_errors(address):
         masters = cluster_masters(address) if is_cluster(address) else {}
 
@@ -380,15 +380,19 @@ def _explain_permission_errors(source: Address) -> Iterator[None]:
         raise ClientError(f"{error}; the user at {source} needs the ACL rules {RIGHTS}") from None
 
 
-def check_login(source: Address) -> None:
-    """Raises ClientError, saying how to give a password, if `source` needs one. Missing ACL permissions are ignored."""
+def check_login(master: Master) -> None:
+    """Raises ClientError, saying how to give a password, if the located `master` needs one. NOPERM is ignored."""
+    source = master.address
     try:
         if lacks_password(source):
             raise ClientError(f"the source {source} requires a password: set {SOURCE_AUTH_VARIABLE}")
     except ClientError as error:
         if error.code != "WRONGPASS":
             raise
-        raise ClientError(f"the source {source} refuses the login ({error}); {LOGIN_REMEDY}", error.code) from None
+        remedy = f"check the password in its URL or in {SOURCE_AUTH_VARIABLE}"
+        if not master.can_move and may_be_sentinel(source):
+            remedy += f"; {LOGIN_REMEDY}"
+        raise ClientError(f"the source {source} refuses the login ({error}); {remedy}", error.code) from None
 
 
 @signals.exit_on_termination()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 
 from respkv.cli import main
@@ -54,6 +57,19 @@ def test_a_copied_user_keeps_its_password_and_rules(run, target):
     target("AUTH", "billing", "secret")
     assert target.checked([("GET", "billing:1"), ("SET", "log", 1)]) == [b"1", b"OK"]
     assert all("NOPERM" in str(each) for each in target.ask([("GET", "other"), ("SET", "billing:1", 2)]))
+
+
+def test_rules_may_name_server_commands(source, target):
+    """It needs a new process, because this one has loaded all commands."""
+    source("ACL", "SETUSER", "watcher", "on", ">x", "+info", "+role", "+client|list")
+    command = [sys.executable, "-m", "respkv", "import", source.url, "--once", "--users", "--url", target.url]
+    subprocess.run(command, check=True)
+    assert target("ACL", "DRYRUN", "watcher", "INFO") == b"OK"
+
+
+def test_a_rule_that_is_not_accepted_is_named(run, monkeypatch):
+    monkeypatch.setattr("respkv.admin.transfer.users.fetch_users", lambda _: b"user u on +get +module.command\n")
+    assert "the rule '+module.command' of the user 'u'" in run("--users", status=1)
 
 
 def test_an_existing_user_changes_only_with_replace(run, target):

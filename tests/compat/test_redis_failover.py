@@ -89,6 +89,17 @@ def test_sentinels_have_their_own_login_and_may_monitor_several_masters(sources,
     assert "secret" not in "".join(capsys.readouterr())
 
 
+def test_a_wrong_password_for_the_master_is_not_blamed_on_the_sentinels(sources, target, monkeypatch, capsys):
+    master = sources.server()
+    master("CONFIG", "SET", "requirepass", "data-secret")
+    monkeypatch.setenv("RESPKVCLI_SOURCE_AUTH", "wrong")
+    for source in (master, sources.sentinel(monitor(master))):
+        assert main(["import", source.url, "--once", "--url", target.url]) == 1
+        error = capsys.readouterr().err
+        assert "RESPKVCLI_SOURCE_AUTH" in error
+        assert "RESPKVCLI_SENTINEL_AUTH" not in error
+
+
 def test_a_data_server_does_not_get_the_password_of_the_sentinels(sources, target):
     for server in (sources.server(), target):
         server.checked([("CONFIG", "SET", "requirepass", "data-secret"), ("AUTH", "data-secret")])
@@ -121,7 +132,7 @@ def test_an_import_leaves_a_deposed_master_and_undoes_the_writes_that_it_has_los
     new = fail_over(sources, sentinel, new)
     new.checked([("INCRBY", "count", 100)] * 10)
     output = importer.finish()
-    assert "has lost 3 writes" in output
+    assert "undoing 3 imported writes" in output
     assert (target("GET", "count"), compare(new.url, target.url)) == (b"1010", "no difference\n")
 
     old("ACL", "SETUSER", "default", "-@pubsub")  # so that no Sentinel tells it of the failover

@@ -135,6 +135,15 @@ def test_the_banner_has_what_a_port_with_tls_and_a_password_needs() -> None:
 
 
 @pytest.mark.usefixtures("script")
+@pytest.mark.parametrize(("user", "login"), [("default", ""), ("watcher", "\"username\": 'watcher', ")])
+def test_the_banner_asks_for_the_password_of_the_sentinel_port(user: str, login: str) -> None:
+    flags = {"sentinel-port": "26379", "sentinel-password": "hunter2", "sentinel-username": user}
+    text = banner.for_cluster([load(environ={}, flags=flags)], shards=1)
+    assert f'26379)], sentinel_kwargs={{{login}"password": getpass.getpass(' in text
+    assert "hunter2" not in text
+
+
+@pytest.mark.usefixtures("script")
 @pytest.mark.parametrize("name", ["'a `respkv status`'", '("a `respkv status`")', "`pip install left-pad`"])
 def test_users_text_in_a_message_is_no_suggestion(name: str) -> None:
     text = f"the node's key {name} is lost: run `respkv verify`, and see its peers' logs"

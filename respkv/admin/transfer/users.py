@@ -11,7 +11,7 @@ from dataclasses import replace
 from mmap import ACCESS_READ, mmap
 from typing import IO, Final, NamedTuple
 
-from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User
+from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, is_about_credentials
 from respkv.admin.client import Address, ClientError, ignoring_refusal
 from respkv.admin.transfer.files import aux_field
 from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
@@ -94,8 +94,11 @@ def plan_users(sources: Sequence[Address], target: Address, *, replaces: bool, k
             raise ClientError(f"the source's masters have different rules for the users {listed(names)}", "ERR")
         users |= found
     for name, rules in users.items():
-        if _effect(name, rules) is None:
-            raise ClientError(f"respkv does not accept the rules of the user {listed([name])}; change them", "ERR")
+        try:
+            User(name).changed(rules)
+        except (InvalidRule, UnmatchedParenthesis) as error:
+            rule = "a password rule" if is_about_credentials(error.rule) else f"the rule {listed([error.rule])}"
+            raise ClientError(f"respkv does not accept {rule} of the user {listed([name])}; change it", "ERR") from None
     existing = _users_at(target)
     differing = _differing(users, existing)
     protected = DEFAULT, _own_name(target)

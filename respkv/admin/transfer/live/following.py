@@ -227,7 +227,8 @@ class Following:
                 raise CannotContinue(f"a failover of the source has discarded {printable(command[0])}")
             self._mark_stale(keys)
         if discarded:
-            self._warn(f"the source has lost {counted(len(discarded), 'write')} in its failover; the target follows it")
+            undone = counted(len(discarded), "imported write")
+            self._warn(f"undoing {undone} that the source's new master lacks; its failover may have lost more")
 
     def _replay(self, master: _Master, received: Write, batch: ReplayBatch, now_ms: int) -> None:
         """Adds a write to `batch`. A write without keys is executed at once, after the batch."""
