@@ -128,12 +128,22 @@ class Taker(ClientTask):
                 pop = rng.choice(self._pops(key, empty))
                 reply = yield from self.call(*pop)
                 if outcome_of(reply) == "unknown" and not self._may_be_unknown(pop, reply, sent_at):
-                    raise Broken(f"{self}: the jobs in {key} are lost: {reply}")
+                    # A pop that was not applied also gets TIMEOUT if the log has been trimmed since it was sent.
+                    is_kept = (yield from self._settled_length(key)) == len(jobs)
+                    if not world.excuses.grant("unknown pop (not applied)", is_kept):
+                        raise Broken(f"{self}: the jobs in {key} are lost: {reply}")
                 if outcome_of(reply) == "applied":
                     world.checks[Check.POPS] += 1
                     if not _contains(reply, jobs):
                         raise Broken(f"{self}: {reply} lacks the jobs in {key}")
             yield self.think_s()
+
+    def _settled_length(self, key: bytes) -> Steps[int]:
+        """Returns the length of a list after a successful write, which a late pop cannot follow."""
+        for command in (words("SET", key + b".settled", 1), words("LLEN", key)):
+            while outcome_of(reply := (yield from self.call(command))) != "applied":
+                yield self.think_s()
+        return reply
 
     @staticmethod
     def _pops(key: bytes, empty: bytes) -> list[list[Command]]:
