@@ -141,7 +141,7 @@ def test_an_execution_finds_a_record_that_a_merge_has_moved_during_its_fetch():
         assert sim.handle("a").leader_role.execution.state is State.AWAITS_DISK
         cold.set_latency(sim, 0.001)
         files = list(filter(None, sim.replica("a").engine.numbered))
-        sim.call("a", "BGREWRITEAOF")
+        sim.replica("a").engine.reclaim(wholly=True)
         sim.run_until(lambda: all(file.retired for file in files), "the files are merged")
         assert not wire.has_reply
         assert wire.reply() == b"old"

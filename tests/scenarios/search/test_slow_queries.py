@@ -101,7 +101,9 @@ def test_it_starts_again_only_if_a_changed_hash_is_too_large_to_keep(sim: Sim, m
     monkeypatch.setattr(pin, "KEPT_HASH_BYTES_MAX", 10_000 if is_kept else 10)
     sim.call("a", ["HSET", LAST, *range(100)])
     slow = begin(sim)
-    assert sim.connect("c").pipeline(f"HSET {FIRST} color blue", f"HSET {LAST} color blue") == [0, 0]
+    with monkeypatch.context() as paused:  # a write while the query reads the large hash always restarts it
+        paused.setattr(sim.replica("a").machine.slow_queries, "advance", lambda **_: None)
+        assert sim.connect("c").pipeline(f"HSET {FIRST} color blue", f"HSET {LAST} color blue") == [0, 0]
     if not is_kept:
         (query,) = sim.replica("a").machine.slow_queries._queries.values()
         sim.run_until(lambda: query.pins_lost and is_pinned(sim))
