@@ -1,9 +1,9 @@
 """Runs typical library workloads on a three-node cluster while nodes are killed and restarted.
 
 Each library runs in its own process, which prints one line per job: `done`, or the error that the library raised. If
-the leader goes down and the library is connected to another node, it must see no error. If its own node goes down it
-may see errors, and must recover through its own retries once the node is back. The only outside help is that a worker
-that exits is restarted.
+the leader goes down and the library is connected to another node, it must see no error, unless it subscribes. If its
+own node goes down it may see errors, and must recover through its own retries once the node is back. The only outside
+help is that a worker that exits is restarted.
 
 On an overloaded machine a leader can also stall for longer than the election timeout, and be replaced. The scripts that
 it was handling then fail with -CLUSTERDOWN, with any number of shards (docs/clients.md). That error is accepted only if
@@ -45,6 +45,9 @@ OF_CLUSTERS = "cluster"
 AT_FAILOVER = {
     "cashews": "CacheBackendInteractionError",  # its one-second reply timeout can be shorter than an election
 }
+
+# A leader's failure disconnects subscribers, which miss the messages that are published until they are back.
+WHEN_DISCONNECTED = {"socket.io": "a message is lost", "channels_pubsub": "TimeoutError"}
 
 # Celery counts a chord's results with scripts. If one fails, it reports only the class of the error.
 SCRIPT_LOST = re.compile(r"the leader was lost while it was handling this script|^ChordError: .*ClusterDownError")
@@ -98,6 +101,8 @@ def is_expected_at_failover(cluster: TestCluster, name: str, error: str) -> bool
     """Whether the library `name` may raise `error` although its own node has stayed up."""
     if SCRIPT_LOST.search(error):
         return any(has_deposed_leader(node.log()) for node in cluster.nodes)
+    if name in WHEN_DISCONNECTED and WHEN_DISCONNECTED[name] in error:
+        return any("subscribers_disconnected" in node.log() for node in cluster.nodes)
     return name in AT_FAILOVER and error.startswith(AT_FAILOVER[name])
 
 
