@@ -10,6 +10,7 @@ from respkv import errors
 from respkv.keyspace.system import SystemRecord
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.messages import APPEND
+from respkv.raft.timing import NEVER
 from respkv.reply import NULL_ARRAY, OK
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
@@ -226,12 +227,11 @@ def serves_stale_reads(sim, name):
 @pytest.mark.slow
 def test_immediate_reads_need_the_map_that_matches_the_replica(sim):
     leader = sim.handle("b", 1)
-    assert (leader.serves_reads, serves_stale_reads(sim, "c")) == (True, True)
+    assert (leader.lease.lease_until > NEVER, serves_stale_reads(sim, "c")) == (True, True)
     hand_over(sim)
-    assert (leader.serves_reads, serves_stale_reads(sim, "c")) == (False, False)
-    assert leader.lease.lease_until < 0
+    assert (leader.lease.lease_until > NEVER, serves_stale_reads(sim, "c")) == (False, False)
     adopt_map(sim)
-    assert (leader.serves_reads, serves_stale_reads(sim, "c")) == (True, True)
+    assert (leader.lease.lease_until > NEVER, serves_stale_reads(sim, "c")) == (True, True)
 
 
 @pytest.mark.slow
