@@ -322,7 +322,7 @@ class Database:
         self._db.check_expiry_applied(self._prefix + key)
 
     def note_uses(self, keys: Iterable[bytes]) -> None:
-        self._db.note_uses(map(self._prefix.__add__, keys))
+        self._db.note_uses([self._prefix + key for key in keys])
 
     def record_all_uses(self, track_usage: Callable[[Usage], None]) -> None:
         self._db.record_all_uses(track_usage)
