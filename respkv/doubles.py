@@ -1,8 +1,9 @@
 """Formats a short double.
 
 Redis chooses the digits with Grisu2 (Loitsch, "Printing Floating-Point Numbers Quickly and Accurately with Integers",
-2010). `repr` cannot replace that: Grisu2 rounds to 64 bits, so it sometimes misses the shortest or the closest digits.
-Scripts store this text, for example in the names of keys, so it must match exactly.
+2010). It rounds to 64 bits, so it sometimes misses the shortest or the closest digits, and scripts store this text, for
+example in the names of keys. The shortest digits come much faster from the JSON encoder, so Grisu2 is emulated only
+where its rounding could matter.
 """
 
 from __future__ import annotations
@@ -12,36 +13,77 @@ from fractions import Fraction
 from functools import cache
 from typing import Final
 
+import msgspec
+
 _WHOLE_MAX: Final = 2.0**62
 _PADDING_DIGITS: Final = 20  # makes every decimal place of a double a whole number
 _PADDING: Final = 10**_PADDING_DIGITS
 _HALF: Final = 1 << 63
 _EXPONENT_MIN: Final = -1021  # of a normal double, as `math.frexp` returns it
+_POINT: Final = ord(".")
+_PHASES: Final = 4096
+_ERROR_MAX: Final = 1 / 400  # of Grisu2, as a share of the gap between doubles: 2 units of at least 1024, rounded up
+_DIGITS_TO_ZERO: Final = bytes.maketrans(b"123456789", b"000000000")
+
+_shortest: Final = msgspec.json.Encoder().encode
+"""Writes the shortest digits, without an exponent from 1e-5 to 1e16. Infinities and NaN become `null`."""
 
 
 def short_double(value: float) -> bytes:
     """Returns the text of `value`, which parses back to the same double."""
     size = abs(value)
-    if value.is_integer() and 0 < size <= _WHOLE_MAX:
-        return b"%d" % value
-    if not 0 < size < math.inf:
-        return b"%g" % value
-    # A number with three decimals is too far from the midpoint of two doubles for Grisu2's error to lengthen it.
-    if size < 1e12 and round(size * 1000) / 1000 == size:
-        return b"%r" % value
-    text = _notation(*_digits(size))
-    return text if value > 0 else b"-" + text
+    if value.is_integer():
+        if 0 < size <= _WHOLE_MAX:
+            return b"%d" % value
+    elif 1e-3 <= size < math.inf:
+        fraction, binary_exponent = math.frexp(size)
+        factor, shift, doubtful = _phases(binary_exponent)
+        if (math.floor(fraction * 2.0**53) * factor >> shift) % _PHASES not in doubtful:
+            text = _shortest(value)
+            if size < 1e4 or _POINT in text[-7:]:  # otherwise Redis uses scientific notation
+                return text
+            whole, _, decimals = text.partition(b".")
+            first = 1 + (value < 0)
+            return b"%b.%b%be+%d" % (whole[:first], whole[first:], decimals, len(whole) - first)
+    return _notation(value, *_digits(size)) if 0 < size < math.inf else b"%g" % value
 
 
-def _notation(digits: bytes, exponent: int) -> bytes:
-    """Formats `digits * 10**exponent`, in scientific notation where Redis uses that."""
-    leading = exponent + len(digits) - 1
+def short_doubles(values: list[float]) -> list[bytes]:
+    """Returns the text of each value, much faster than `short_double` if none has more than three decimals.
+
+    Below 1e12, such a number is too far from the midpoint of two doubles for Grisu2's error to lengthen it.
+    """
+    text = (_shortest(values)[1:-1] + b",").replace(b".0,", b",")
+    shape = text.translate(_DIGITS_TO_ZERO)
+    if not values or any(map(shape.__contains__, (b".0000", b"0000000000000.", b"e", b"null"))):
+        return list(map(short_double, values))
+    return text[:-1].split(b",")
+
+
+@cache
+def _phases(binary_exponent: int) -> tuple[int, int, frozenset[int]]:
+    """Returns a factor and a shift that turn a significand into its phase, and the phases at which Grisu2 may err.
+
+    The *phase* is a double's position between two neighboring decimals, at the last place that is wider than the gap
+    between doubles. Grisu2 may err if one of these decimals is half a gap away, or if the next digit is nearly a tie.
+    """
+    shift = 53 - binary_exponent
+    scale = 10 ** math.floor(shift * math.log10(2))
+    gap = scale / 2**shift
+    points = (gap / 2, 1 - gap / 2, *((digit + 0.5) / 10 for digit in range(10)))
+    spans = ([int((point + error) * _PHASES) for error in (-gap * _ERROR_MAX, gap * _ERROR_MAX)] for point in points)
+    return scale * _PHASES, shift, frozenset(phase for first, last in spans for phase in range(first, last + 1))
+
+
+def _notation(value: float, digits: bytes, exponent: int) -> bytes:
+    """Formats `value`, whose size is `digits * 10**exponent`, in scientific notation where Redis uses that."""
+    sign, leading = b"-" if value < 0 else b"", exponent + len(digits) - 1
     if 0 <= exponent < 8:
-        return digits + b"0" * exponent
+        return sign + digits + b"0" * exponent
     if exponent < 0 and (exponent > -7 or -4 < leading < 4):
         digits = digits.zfill(1 - exponent)
-        return b"%b.%b" % (digits[:exponent], digits[exponent:])
-    return b"%b%b%be%+d" % (digits[:1], b"." if len(digits) > 1 else b"", digits[1:], leading)
+        return b"%b%b.%b" % (sign, digits[:exponent], digits[exponent:])
+    return b"%b%c%b%be%+d" % (sign, digits[0], b"." if len(digits) > 1 else b"", digits[1:], leading)
 
 
 def _digits(value: float) -> tuple[bytes, int]:

@@ -34,9 +34,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from itertools import chain, islice, repeat
+from operator import itemgetter
 from typing import Any, Final
 
-from respkv.doubles import short_double
+from respkv.doubles import short_double, short_doubles
 from respkv.reply import OK as OK_STATUS
 from respkv.reply import (
     BigNumber,
@@ -67,13 +68,15 @@ BULK_HEADERS: Final = [b"$%d\r\n" % length for length in range(4096)]
 ARRAY_HEADERS: Final = tuple(b"*%d\r\n" % length for length in range(1024))
 INTEGERS: Final = tuple(b":%d\r\n" % value for value in range(1024))
 """Precomputed integer replies, indexed by value."""
-
+_SEPARATORS: Final = [CRLF + header for header in BULK_HEADERS]  # end one element, and begin a bulk string
+_PAIR_SEPARATORS: Final = [CRLF + ARRAY_HEADERS[2] + header for header in BULK_HEADERS]
 
 _BATCH_ITEMS: Final = 1000
 _NESTED_BATCH_ITEMS: Final = 50
 _MANY_ITEMS: Final = 16  # from this length on, an array of strings is encoded faster without a Python loop
 LARGE_ITEMS: Final = 4000
 _STRINGS: Final = {bytes}
+_DOUBLES: Final = {float}
 _NESTED: Final = {list, dict}
 
 
@@ -284,23 +287,31 @@ def _write_items(parts: list[bytes], items: Iterable[Any], protocol: int, short:
 
 
 def _write_array(parts: list[bytes], items: Collection[Any], protocol: int, short: bool) -> None:
-    """Works like `_write_items`, but takes half as long for many short strings."""
+    """Works like `_write_items`, but is much faster for many short strings."""
     if len(items) > _BATCH_ITEMS:
         _write_batched(parts, items, protocol, short)
-        return
-    if len(items) >= _MANY_ITEMS and set(map(type, items)) == _STRINGS:
-        lengths = list(map(len, items))
-        if lengths.count(lengths[0]) == len(lengths) and lengths[0] < len(BULK_HEADERS):  # common for IDs
-            header = BULK_HEADERS[lengths[0]]
-            parts += (header, (CRLF + header).join(items), CRLF)
-            return
-        if max(lengths) < len(BULK_HEADERS):
-            wire = [CRLF] * (3 * len(items))
-            wire[::3] = map(BULK_HEADERS.__getitem__, lengths)
-            wire[1::3] = items
-            parts += wire
-            return
-    _write_items(parts, items, protocol, short)
+    elif len(items) >= _MANY_ITEMS and set(map(type, items)) == _STRINGS and (separators := _separators(items)):
+        _write_separated(parts, separators, items)
+    else:
+        _write_items(parts, items, protocol, short)
+
+
+def _separators(strings: Collection[bytes], by_length: list[bytes] = _SEPARATORS) -> tuple[bytes, ...]:
+    """Returns what precedes each of two or more bulk strings, or nothing if one of them is long."""
+    try:
+        return itemgetter(*map(len, strings))(by_length)  # type: ignore[no-any-return]
+    except IndexError:
+        return ()
+
+
+def _write_separated(parts: list[bytes], *columns: Collection[bytes]) -> None:
+    """Appends the rows of `columns` as one part. The first column holds separators, which begin with CRLF."""
+    width = len(columns)
+    wire = [CRLF] * (width * len(columns[0]) + 1)
+    for at, column in enumerate(columns):
+        wire[at:-1:width] = column
+    wire[0] = wire[0][len(CRLF) :]
+    parts.append(b"".join(wire))
 
 
 def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int, short: bool) -> None:
@@ -353,13 +364,31 @@ def _write_ordered_set(parts: list[bytes], value: OrderedSet, protocol: int, sho
 
 
 def _write_pairs(parts: list[bytes], value: Pairs, protocol: int, short: bool) -> None:
-    count, words = len(value.words), iter(value.words)
-    parts.append(b"*%d\r\n" % (count if protocol == 2 else count // 2))
-    pairs = zip(words, words)  # noqa: B905 - `strict` makes the call much slower
-    if count <= _BATCH_ITEMS:
-        _write_each_pair(parts, pairs, b"" if protocol == 2 else ARRAY_HEADERS[2], protocol, short)
-    else:
-        _write_batched(parts, words if protocol == 2 else map(list, pairs), protocol, short)
+    words = value.words
+    parts.append(b"*%d\r\n" % (len(words) if protocol == 2 else len(words) // 2))
+    header = b"" if protocol == 2 else ARRAY_HEADERS[2]
+    if len(words) < 2 * _MANY_ITEMS:
+        rest = iter(words)
+        _write_each_pair(parts, zip(rest, rest), header, protocol, short)  # noqa: B905 - `strict` is much slower
+        return
+    for start in range(0, len(words), _BATCH_ITEMS):
+        end = start + _BATCH_ITEMS
+        _write_columns(parts, words[start:end:2], words[start + 1 : end : 2], header, protocol, short)
+
+
+def _write_columns(
+    parts: list[bytes], names: list[Any], values: list[Any], header: bytes, protocol: int, short: bool
+) -> None:
+    """Works like `_write_each_pair`, but is much faster for many members with their scores."""
+    are_scores = len(names) >= _MANY_ITEMS and set(map(type, values)) == _DOUBLES and set(map(type, names)) == _STRINGS
+    if are_scores and (separators := _separators(names, _PAIR_SEPARATORS if header else _SEPARATORS)):
+        texts = short_doubles(values) if short else [b"%.17g" % value for value in values]
+        before_texts = _separators(texts) if protocol == 2 else [b"\r\n,"] * len(texts)
+        _write_separated(parts, separators, names, before_texts, texts)
+        return
+    wire: list[bytes] = []
+    _write_each_pair(wire, zip(names, values, strict=True), header, protocol, short)
+    parts.append(b"".join(wire))
 
 
 def _write_pair_map(parts: list[bytes], value: PairMap, protocol: int, short: bool) -> None:

@@ -7,7 +7,8 @@ import random
 
 import pytest
 
-from respkv.doubles import _digits, _notation, short_double
+from respkv import doubles
+from respkv.doubles import _digits, _notation, short_double, short_doubles
 
 TEXTS = """0 -0 inf -inf nan 3.14 -2.5 0.1 0.00001 1e-7 1.234e-6 0.0012345678 1700000000.123 1.23451234567e+4
 1700000000123456768 -4611686018427387904 4611686018427389000 9e+18 5e-324 1.7976931348623157e+308
@@ -17,6 +18,7 @@ TEXTS = """0 -0 inf -inf nan 3.14 -2.5 0.1 0.00001 1e-7 1.234e-6 0.0012345678 17
 @pytest.mark.parametrize("text", TEXTS.split())
 def test_the_text_is_that_of_redis_8(text: str) -> None:
     assert short_double(float(text)) == text.encode()
+    assert short_doubles([10.0, float(text)]) == [b"10", text.encode()]
 
 
 def test_the_doubles_around_each_power_of_two_parse_back() -> None:
@@ -25,8 +27,29 @@ def test_the_doubles_around_each_power_of_two_parse_back() -> None:
             assert float(short_double(value)) == value
 
 
-def test_the_shortcut_for_three_decimals_agrees_with_grisu2() -> None:
+def grisu2(value: float) -> bytes:
+    return b"%d" % value if value.is_integer() else _notation(value, *_digits(abs(value)))
+
+
+def test_the_shortest_digits_are_used_only_where_grisu2_finds_them() -> None:
     rng = random.Random(0)
-    for _ in range(20_000):
-        value = (rng.randrange(10 ** rng.randint(0, 12)) * 1000 + rng.randrange(1, 1000)) / 1000
-        assert short_double(value) == _notation(*_digits(value))
+    for exponent in range(-20, 53):
+        values = [math.ldexp(rng.uniform(-1, 1), exponent) for _ in range(200)]
+        values += [2.0**exponent, *(round(value, rng.randrange(17)) or 1.0 for value in values)]
+        assert list(map(short_double, values)) == list(map(grisu2, values))
+
+
+def test_many_doubles_with_few_decimals_agree_with_grisu2() -> None:
+    rng = random.Random(0)
+    for digits in range(1, 18):
+        for decimals in range(5):
+            values = [rng.randrange(1, 10**digits) / 10**decimals for _ in range(150)]
+            assert short_doubles(values) == list(map(grisu2, values))
+    assert short_doubles([]) == []
+
+
+def test_ordinary_scores_rarely_need_grisu2(monkeypatch: pytest.MonkeyPatch) -> None:
+    rng, emulated = random.Random(0), []
+    monkeypatch.setattr(doubles, "_digits", lambda value: emulated.append(value) or _digits(value))
+    short_doubles([rng.random() * 10 ** rng.randrange(10) for _ in range(2000)])
+    assert len(emulated) < 100
