@@ -2,11 +2,13 @@
 
 The exit status is 0 on success, 1 if the command ran and found a problem, and 2 for a usage or configuration error.
 Such an error is printed on standard error as one line that names the option, never as a traceback. Subcommands are
-imported on demand: `respkv server` normally starts without importing `respkv.cli.commands`, the full argument parser.
+imported on demand. `respkv server` and `respkv shell` normally start without `respkv.cli.commands`, the full argument
+parser.
 """
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import sys
@@ -15,6 +17,7 @@ from collections.abc import Sequence
 from respkv import suggestions
 from respkv.admin.tls import move_to_environment
 from respkv.cli import credentials, server
+from respkv.cli.flags import VERSION_LINE, plain_flags
 from respkv.cli.output import print_error, refuse
 from respkv.config import ConfigError
 from respkv.config.redis_flags import redis_flags
@@ -27,18 +30,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     stdio.open_missing()
     words = sys.argv[1:] if argv is None else argv
     try:
-        flags = (redis_flags(words[1:]) or server.plain_flags(words[1:])) if words[:1] == ["server"] else None
-        if flags is not None:
-            return server.run(move_to_environment(flags))
-
-        if words[:1] != ["server"]:  # a node masks its arguments after it has loaded its configuration
+        if words[:1] == ["server"]:  # a node masks its arguments after it has loaded its configuration
+            flags = redis_flags(words[1:]) or plain_flags(words[1:], server.known_flags())
+            if flags is not None:
+                return server.run(move_to_environment(flags))
+        else:
             credentials.hide_from_process_list()
-
-        from respkv.cli import commands
-
         if argv is None:  # the process is ours
-            gc.freeze()  # otherwise later imports and the exit scan these modules again
-        status = commands.run(words)
+            gc.set_threshold(50_000)  # imports create many objects, and no garbage
+            atexit.register(gc.freeze)  # otherwise the exit scans all modules
+        status = _run_tool(words)
         sys.stdout.flush()
     except ConfigError as error:
         return refuse(credentials.redacted(str(error), words))
@@ -50,3 +51,23 @@ def main(argv: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # so that the flush at exit does not fail too
         return 1
     return status
+
+
+def _run_tool(words: Sequence[str]) -> int:
+    from respkv.admin.client import ClientError
+
+    try:
+        if list(words) == ["--version"]:
+            print(VERSION_LINE)
+            return 0
+        if words[:1] == ["shell"]:
+            from respkv.cli.shell import command, options
+
+            if request := options.plain_request(words[1:]):
+                return command.run(request)
+        from respkv.cli import commands
+
+        return commands.run(words)
+    except ClientError as error:
+        print_error(credentials.with_login_hint(str(error)))
+        return 1

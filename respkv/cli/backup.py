@@ -19,7 +19,7 @@ from respkv.admin.client import Client, ClientError
 from respkv.admin.overview import gather, own_address
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error, say
-from respkv.cli.status import address_of
+from respkv.cli.servers import address_of
 from respkv.config import ConfigError, parsing
 from respkv.printable import counted
 from respkv.system import signals

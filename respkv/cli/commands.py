@@ -6,6 +6,7 @@ import inspect
 import re
 import shlex
 from collections.abc import Sequence
+from dataclasses import asdict
 from itertools import pairwise
 from typing import Annotated, Any
 
@@ -18,7 +19,8 @@ from respkv.admin.client import ClientError
 from respkv.admin.tls import move_to_environment
 from respkv.cli import backup_commands, change_commands, node_commands, transfer_commands
 from respkv.cli.connection import DEFAULT_URL, LIST_HELP, NO_TLS, TLS_HELP, TlsFlags, Url
-from respkv.cli.credentials import AUTH_VARIABLE, redacted, with_login_hint
+from respkv.cli.credentials import AUTH_VARIABLE, redacted
+from respkv.cli.flags import VERSION_LINE
 from respkv.cli.output import print_error, refuse, resolve_path_argument
 from respkv.cli.server import known_flags
 from respkv.cli.urls import split_list
@@ -28,7 +30,6 @@ from respkv.config.redis_directives import redis_only
 from respkv.config.tree import ENGINES
 from respkv.config.typed import password_option, shown_name
 from respkv.config.values import Choice
-from respkv.version import __version__
 
 ABOUT = """A sharded, replicated, durable and linearizable server for the Redis protocol.
 
@@ -286,9 +287,7 @@ NAME is one of:
 _SERVER_FLAGS = ("--port", "-p", "--host", "--hostname", "--tls", "-u", "--uri")
 _PASSWORD = f"The password can be given in {AUTH_VARIABLE}."
 
-app = App(
-    name="respkv", version=f"respkv {__version__}", version_flags=["--version"], help=ABOUT, help_format="plaintext"
-)
+app = App(name="respkv", version=VERSION_LINE, version_flags=["--version"], help=ABOUT, help_format="plaintext")
 app.default_parameter = Parameter(negative="")  # no generated --no-FLAG or --empty-FLAG
 for _group in change_commands.GROUPS:
     app.command(_group)
@@ -299,7 +298,7 @@ app.command(node_commands.health, name="health", help=node_commands.HEALTH)
 
 
 def run(words: Sequence[str]) -> int:
-    """Runs the command line `words` and returns the exit status. Raises ConfigError and OSError."""
+    """Runs the command line `words` and returns the exit status. Raises ClientError, ConfigError and OSError."""
     if words and words[0] in ("import", "export"):  # the parser would take `-`, the standard stream, for an option
         words = ["" if word == "-" else word for word in words]
     if words and words[0] == "shell":
@@ -317,9 +316,6 @@ def run(words: Sequence[str]) -> int:
         return refuse(redacted(_server_advice(words[0]) or str(error), words))
     except CycloptsError as error:
         return refuse(redacted(str(error), words))
-    except ClientError as error:
-        print_error(with_login_hint(str(error)))
-        return 1
     return result if isinstance(result, int) else 0
 
 
@@ -461,10 +457,13 @@ def _shell(
     raw: Annotated[bool | None, Parameter(help=_RAW, negative="--no-raw")] = None,
     tls: TlsFlags = NO_TLS,
 ) -> int:
-    from respkv.cli.shell import command
+    from respkv.cli.shell import command, options
 
-    request = command.Request(words=words, reads_argument=reads_argument, scans=scan, pattern=pattern, pipes=pipe)
-    return command.run(request, tls.url(url), database, is_raw=raw)
+    request = options.Request(
+        words=words, reads_argument=reads_argument, scans=scan, pattern=pattern, pipes=pipe,
+        url=url, tls=asdict(tls), database=database, is_raw=raw,
+    )  # fmt: skip
+    return command.run(request)
 
 
 @app.command(name="status", help=STATUS)

@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from respkv.admin.client import Client, ClientError, as_dict, parse_info
-from respkv.cli.status import address_of
+from respkv.cli.servers import address_of
 from respkv.control.status_info import from_info
 from respkv.keyspace.hash_slot import slot_of
 from respkv.printable import printable

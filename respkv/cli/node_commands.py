@@ -51,7 +51,7 @@ def health(
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.admin.probe import readiness_problem
-    from respkv.cli.status import address_of
+    from respkv.cli.servers import address_of
     from respkv.health import TIMEOUT_S
 
     if problem := readiness_problem(address_of(tls.single_url(url)), TIMEOUT_S):

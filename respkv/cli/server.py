@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from respkv import suggestions
@@ -18,25 +18,6 @@ EXTRA_FLAGS: Final = ("--config", "--cluster-nodes")
 
 def known_flags() -> set[str]:
     return {option.flag for option in options().values()}.union(EXTRA_FLAGS)
-
-
-def plain_flags(words: Sequence[str]) -> dict[str, str] | None:
-    """Parses `words` if they are known flags, each given once as `--name value` or `--name=value`.
-
-    Returns None for anything else, which is left to the full argument parser in `respkv.cli.commands`. Importing that
-    module takes longer than starting a node.
-    """
-    known = known_flags()
-    found: dict[str, str] = {}
-    rest = iter(words)
-    for word in rest:
-        flag, equals, value = word.partition("=")
-        if not equals:
-            value = next(rest, "-")
-        if flag not in known or flag[2:] in found or (value.startswith("-") and not equals):
-            return None
-        found[flag[2:]] = value
-    return found
 
 
 def run(

@@ -8,7 +8,7 @@ from typing import Final
 from respkv.admin.client import Client, ClientError
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error, say
-from respkv.cli.status import address_of
+from respkv.cli.servers import address_of
 from respkv.config import ConfigError
 from respkv.printable import printable
 

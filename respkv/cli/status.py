@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import time
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -11,29 +10,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from respkv.admin.client import Address
 from respkv.admin.overview import NodeStatus, gather, node_order
 from respkv.admin.summary import NodeSummary, ReplicaSummary, Summary, check
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import Fitted, cell, console, print_error, say
-from respkv.cli.urls import split_database
-from respkv.config import Config, parsing
-from respkv.suggestions import URL_VARIABLE
+from respkv.cli.servers import address_of
+from respkv.config import Config
 
 if TYPE_CHECKING:
     from rich.table import Table
     from rich.text import Text
-
-
-def address_of(url: str, argument: str = "--url") -> Address:
-    """Parses a server's URL. Raises ConfigError, which names the command-line `argument`."""
-    if argument == "--url" and url == os.environ.get(URL_VARIABLE):
-        argument = URL_VARIABLE
-    with parsing(argument):
-        address, database = Address.parse(url), split_database(url)[1]
-    if database is not None:  # `Address.parse` rejects a database in the path, but not one in the query
-        print_error(f"{argument}: db={database} has no effect, because this command is not limited to one database")
-    return address
 
 
 def run(url: str, *, as_json: bool) -> int:

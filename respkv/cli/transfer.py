@@ -1,4 +1,4 @@
-"""`respkv import` and `export`: move data between respkv and other servers.
+"""`respkv import`: loads the data of other servers.
 
 An import copies a file, a Redis server or the masters of a Redis Cluster to a respkv cluster. From a running server it
 copies a snapshot, and then `Following` replays the replication stream of each master (`Replication`).
@@ -7,7 +7,6 @@ copies a snapshot, and then `Following` replays the replication stream of each m
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 import tempfile
@@ -15,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, BinaryIO, Final
+from typing import IO
 
 from respkv.admin.backup.target import refuse_standby
 from respkv.admin.client import Address, Client, ClientError
@@ -24,8 +23,6 @@ from respkv.admin.overview import query_node
 from respkv.admin.sentinels import LOGIN_REMEDY, NO_OPTIONS, SentinelOptions, may_be_sentinel
 from respkv.admin.transfer import OnIncomplete
 from respkv.admin.transfer.declarations import Command
-from respkv.admin.transfer.export.exporting import write_export
-from respkv.admin.transfer.export.output import creating
 from respkv.admin.transfer.files import FileError, OnForeignIndexes, Writer, redis_version
 from respkv.admin.transfer.foreign import Conversion
 from respkv.admin.transfer.inputs import open_as_rdb
@@ -47,23 +44,17 @@ from respkv.admin.transfer.target.tally import Tally, how_to_complete
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import UserPlan, plan_users, restore_users, stored_users
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
+from respkv.cli.export import refuse_incomplete
 from respkv.cli.import_users import copy_users, name_omitted_users
 from respkv.cli.live_import import ctrl_c, describe_progress, finish, follow, reporting_progress
 from respkv.cli.output import failed, print_error, progress, warn
-from respkv.cli.status import address_of
+from respkv.cli.servers import address_of
 from respkv.cli.urls import split_database, split_list
 from respkv.config import ConfigError, parsing
 from respkv.fileio.disk import naming
-from respkv.printable import counted, printable
+from respkv.printable import counted
 from respkv.system import signals
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
-
-_NICE: Final = 5  # an export yields the CPU to nodes on the same machine
-_USERS_OMITTED: Final = "the backup does not include ACL users; --users includes them"
-
-
-def refuse_incomplete(problem: str) -> None:
-    raise ClientError(f"{problem}; --allow-incomplete continues regardless", "ERR")
 
 
 @dataclass(frozen=True)
@@ -393,47 +384,3 @@ def check_login(master: Master) -> None:
         if not master.can_move and may_be_sentinel(source):
             remedy += f"; {LOGIN_REMEDY}"
         raise ClientError(f"the source {source} refuses the login ({error}); {remedy}", error.code) from None
-
-
-@signals.exit_on_termination()
-def run_export(
-    path: Path, url: str, *, with_users: bool = False, replaces: bool = False, allows_incomplete: bool = False
-) -> int:
-    if path.exists() and not path.is_file():
-        raise ConfigError("FILE", f"{path} already exists and is not a regular file")
-    if path.exists() and not replaces:
-        raise ConfigError("FILE", f"{path} already exists; --replace replaces it once the export is complete")
-    try:
-        with creating(path, warn, replaces=replaces, is_private=with_users) as output:  # users have password hashes
-            count = _export(output, url, str(path), with_users=with_users, allows_incomplete=allows_incomplete)
-    except ClientError as error:
-        return failed(error)
-    print(f"{counted(count, 'key')} written to {printable(path)}")
-    return 0
-
-
-@signals.exit_on_termination()
-def run_export_to_stream(url: str, *, with_users: bool = False, allows_incomplete: bool = False) -> int:
-    if sys.stdout.isatty():
-        raise ConfigError("FILE", "is required when standard output is a terminal")
-    try:
-        count = _export(
-            sys.stdout.buffer, url, "standard output", with_users=with_users, allows_incomplete=allows_incomplete
-        )
-    except ClientError as error:
-        return failed(error)
-    print(f"{counted(count, 'key')} written", file=sys.stderr)
-    return 0
-
-
-def _export(output: BinaryIO, url: str, name: str, *, with_users: bool, allows_incomplete: bool) -> int:
-    os.nice(_NICE)
-    on_incomplete = warn if allows_incomplete else refuse_incomplete
-    with progress(f"writing {name}") as on_progress:
-        count = write_export(
-            address_of(url), output, on_progress, warn, with_users=with_users, on_incomplete=on_incomplete
-        )
-    output.flush()
-    if not with_users:
-        print_error(_USERS_OMITTED)
-    return count

@@ -119,15 +119,15 @@ def export(
     allow_incomplete: Annotated[bool, Parameter(help=_WITHOUT_CUT)] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
-    from respkv.cli import transfer
+    from respkv.cli.export import run_export, run_export_to_stream
 
     url = tls.url(url)
     if file:
         path = resolve_path_argument("FILE", file)
-        return transfer.run_export(path, url, with_users=users, replaces=replace, allows_incomplete=allow_incomplete)
+        return run_export(path, url, with_users=users, replaces=replace, allows_incomplete=allow_incomplete)
     if replace:
         return refuse("--replace needs FILE")
-    return transfer.run_export_to_stream(url, with_users=users, allows_incomplete=allow_incomplete)
+    return run_export_to_stream(url, with_users=users, allows_incomplete=allow_incomplete)
 
 
 def compare(

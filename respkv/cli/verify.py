@@ -12,7 +12,7 @@ import msgspec
 from respkv.admin.client import Address, Client, ClientError
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error, progress, say
-from respkv.cli.status import address_of
+from respkv.cli.servers import address_of
 from respkv.cluster.comparison import ComparisonStatus
 from respkv.errors import KnownError
 

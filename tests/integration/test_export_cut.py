@@ -15,7 +15,7 @@ from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import files
 from respkv.admin.transfer.export import exporting
 from respkv.admin.transfer.pipeline import Pipeline
-from respkv.cli.transfer import run_export
+from respkv.cli.export import run_export
 from respkv.keyspace import rdb
 from tests.support.cluster import TestCluster, wait_until
 from tests.support.running import stable_cluster

@@ -1,16 +1,21 @@
-"""Tests server startup: it imports only what it needs, and its fast flag parser agrees with the full CLI parser."""
+"""The server and the tools import only what they need, and the plain flag parser agrees with the full one."""
 
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import pytest
 
+from respkv import Server
 from respkv.cli import commands, server
+from respkv.cli.flags import plain_flags
+from respkv.cli.shell import command as shell
+from respkv.cli.shell.options import plain_request
 from tests.support.cluster import ROOT, free_ports, wait_until
 from tests.support.wire import Wire
 
@@ -23,6 +28,37 @@ OF_OTHERS = {
     "tomlkit", "respkv.config.rewrite",  # CONFIG REWRITE
     "multiprocessing", "hypothesis", "pytest", "unittest",
 }  # fmt: skip
+
+
+OF_NODES = ("respkv.node", "respkv.server", "uvloop")
+OF_ENGINES = ("respkv.commands", "respkv.storage", "structlog", "asyncio", "numpy")
+OF_PARSER = ("cyclopts", "rich", "msgspec", "concurrent", "logging")
+
+
+@pytest.mark.parametrize(
+    ("words", "unwanted"),
+    [
+        ("--version", OF_NODES + OF_ENGINES + OF_PARSER),
+        ("shell --url {url} -n 1 PING", OF_NODES + OF_ENGINES + OF_PARSER),
+        ("shell --url {url} --pipe", OF_NODES + OF_ENGINES + OF_PARSER),
+        ("health --url {url}", (*OF_NODES, *OF_ENGINES, "rich", "msgspec")),
+        ("status --url {url} --json", (*OF_NODES, *OF_ENGINES, "rich")),
+        ("--help", OF_NODES + OF_ENGINES),
+        ("export --url {url}", (*OF_NODES, "respkv.admin.backup.restoring", "respkv.admin.transfer.target")),
+    ],
+)
+def test_a_short_command_imports_no_heavy_module(words: str, unwanted: tuple[str, ...], url: str) -> None:
+    command = [sys.executable, "-c", TELLING, *words.format(url=url).split()]
+    done = subprocess.run(command, cwd=ROOT, stdin=subprocess.DEVNULL, capture_output=True, check=True)
+    modules = done.stdout.decode(errors="replace").splitlines()[-1].split()
+    assert "respkv.cli" in modules
+    assert [name for name in modules if name in unwanted] == []
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    with Server() as node:
+        yield node.url
 
 
 def test_server_startup_imports_no_optional_modules(tmp_path: Path) -> None:
@@ -64,6 +100,40 @@ def test_the_fast_flag_parser_agrees_with_the_full_parser(
     understood: list[Mapping[str, str]] = []
     monkeypatch.setattr(server, "run", lambda flags: understood.append(flags) or 0)
     commands.run(["server", *words])
-    flags = server.plain_flags(words)
+    flags = plain_flags(words, server.known_flags())
     assert (flags is not None) == plain
     assert flags is None or [flags] == understood
+
+
+@pytest.mark.parametrize("variable", [None, "", "other:7001"])
+@pytest.mark.parametrize(
+    ("line", "plain"),
+    [
+        ("", True),
+        ("--url h:1 -n 2 -x --raw SET k -1 --help --version", True),
+        ("--url=h:1 --database=02 --no-raw -- --url -- [1] ''", True),
+        ("--url= --cert a --key b --cacert=c --sni d --pipe", True),
+        ("--scan --pattern=-a*", True),
+        ("--scan --pattern -a*", False),
+        ("-n=1", False),
+        ("-n -1", False),
+        ("-n 0x1", False),
+        ("-n 1 --database 2", False),
+        ("--raw --no-raw", False),
+        ("--raw=false", False),
+        ("--url a --url b", False),
+        ("--url -- PING", False),
+        ("--help", False),
+    ],
+)
+def test_the_shell_parses_plain_options_as_the_full_parser_does(
+    line: str, plain: bool, variable: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    understood: list[object] = []
+    monkeypatch.setattr(shell, "run", lambda request: understood.append(request) or 0)
+    if variable is not None:
+        monkeypatch.setenv("RESPKVCLI_URL", variable)
+    commands.run(["shell", *shlex.split(line)])
+    request = plain_request(shlex.split(line))
+    assert (request is not None) == plain
+    assert request is None or [request] == understood

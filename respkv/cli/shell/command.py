@@ -6,55 +6,31 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass
 from io import BufferedIOBase
 from typing import Final, cast
 
 from respkv.admin.client import ClientError, error_code
+from respkv.cli import servers
 from respkv.cli.output import print_error
 from respkv.cli.shell.batch import Batch, PipelinedBatch
 from respkv.cli.shell.lines import InputError, check_supported
+from respkv.cli.shell.options import Request
 from respkv.cli.shell.replies import ARRAY
 from respkv.cli.shell.session import Session
-from respkv.cli.status import address_of
 from respkv.cli.urls import split_database
-from respkv.config import ConfigError, parsing
+from respkv.config import parsing
 
 _SCAN_COUNT: Final = b"1000"
 
 
-@dataclass(frozen=True, kw_only=True)
-class Request:
-    """The command, and the flags `-x`, `--scan`, `--pattern` and `--pipe`. The constructor raises ConfigError."""
-
-    words: Sequence[str]
-    reads_argument: bool
-    scans: bool
-    pattern: str | None
-    pipes: bool
-
-    def __post_init__(self) -> None:
-        if self.pattern is not None and not self.scans:
-            raise ConfigError("--pattern", "needs --scan")
-        if self.scans and self.pipes:
-            raise ConfigError("--scan", "cannot be combined with --pipe")
-        if self.words and (self.scans or self.pipes):
-            raise ConfigError("--scan" if self.scans else "--pipe", "takes no command")
-        if self.reads_argument and not self.words:
-            raise ConfigError("-x", "needs a command, to which it adds standard input as the last argument")
-
-
-def run(request: Request, url: str, database: int | None, *, is_raw: bool | None) -> int:
-    """Raises ClientError and ConfigError.
-
-    `database` defaults to that of the URL, and `is_raw` to whether the output is redirected.
-    """
-    is_raw = not sys.stdout.isatty() if is_raw is None else is_raw
+def run(request: Request) -> int:
+    """Raises ClientError and ConfigError."""
+    url = servers.select(request.url, servers.complete_urls(request.url, request.tls), request.tls)
+    is_raw = not sys.stdout.isatty() if request.is_raw is None else request.is_raw
     with parsing("--url"):
         url, url_database = split_database(url)
-    if database is None:
-        database = url_database or 0
-    address, stdin = address_of(url), cast("BufferedIOBase", sys.stdin.buffer)
+    database = (url_database or 0) if request.database is None else request.database
+    address, stdin = servers.address_of(url), cast("BufferedIOBase", sys.stdin.buffer)
     words = list(map(os.fsencode, request.words))
     if request.reads_argument:
         words.append(stdin.read())

@@ -14,7 +14,7 @@ import pytest
 from respkv.admin.client import ClientError
 from respkv.admin.transfer.export.exporting import SyncedWriter
 from respkv.admin.transfer.export.output import creating
-from respkv.cli import transfer
+from respkv.cli import export as command
 from respkv.config import ConfigError
 from tests.support.cluster import ROOT
 
@@ -27,17 +27,17 @@ def fake_backup(monkeypatch: pytest.MonkeyPatch) -> None:
         SyncedWriter(output).write(CONTENT)
         return 0
 
-    monkeypatch.setattr(transfer, "_export", export)
+    monkeypatch.setattr(command, "_export", export)
 
 
 def test_a_name_that_ends_in_gz_selects_gzip(tmp_path: Path) -> None:
-    assert transfer.run_export(tmp_path / "dump.rdb.gz", "unused") == 0
+    assert command.run_export(tmp_path / "dump.rdb.gz", "unused") == 0
     (file,) = tmp_path.iterdir()
     assert (file.name, gzip.decompress(file.read_bytes())) == ("dump.rdb.gz", CONTENT)
 
 
 def test_any_other_name_selects_no_compression(tmp_path: Path) -> None:
-    assert transfer.run_export(tmp_path / "dump.gz.rdb", "unused") == 0
+    assert command.run_export(tmp_path / "dump.gz.rdb", "unused") == 0
     assert (tmp_path / "dump.gz.rdb").read_bytes() == CONTENT
 
 
@@ -47,12 +47,12 @@ def test_a_failed_export_changes_no_file(tmp_path: Path, monkeypatch: pytest.Mon
         output.write(CONTENT)
         raise failure
 
-    monkeypatch.setattr(transfer, "_export", export)
+    monkeypatch.setattr(command, "_export", export)
     before = {tmp_path / "dump.gz": b"the last backup", tmp_path / "dump.gz.part": b"another export"}
     for path, content in before.items():
         path.write_bytes(content)
     with suppress(OSError, KeyboardInterrupt):
-        assert transfer.run_export(tmp_path / "dump.gz", "unused", replaces=True) == 1
+        assert command.run_export(tmp_path / "dump.gz", "unused", replaces=True) == 1
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
@@ -61,10 +61,10 @@ def test_only_replace_overwrites_a_file_and_it_keeps_its_mode_and_links(tmp_path
     file.touch(0o600)
     link.symlink_to(file)
     with pytest.raises(ConfigError, match="already exists; --replace"):
-        transfer.run_export(link, "unused")
+        command.run_export(link, "unused")
     with pytest.raises(ConfigError, match="not a regular file"):
-        transfer.run_export(tmp_path, "unused", replaces=True)
-    assert transfer.run_export(link, "unused", replaces=True) == 0
+        command.run_export(tmp_path, "unused", replaces=True)
+    assert command.run_export(link, "unused", replaces=True) == 0
     assert (file.read_bytes(), file.stat().st_mode & 0o777, link.is_symlink()) == (CONTENT, 0o600, True)
 
 
@@ -80,9 +80,9 @@ def test_only_the_owner_can_read_a_new_file_and_its_temporary_file(tmp_path: Pat
 
 def test_a_file_that_appears_during_the_export_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "dump.rdb"
-    monkeypatch.setattr(transfer, "_export", lambda *_, **_options: file.write_bytes(b"another export"))
+    monkeypatch.setattr(command, "_export", lambda *_, **_options: file.write_bytes(b"another export"))
     with pytest.raises(FileExistsError):
-        transfer.run_export(file, "unused")
+        command.run_export(file, "unused")
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"another export"]
 
 
