@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from msgspec import UNSET
 
 from respkv import errors
 from respkv.documents.paths import compile_path
@@ -44,7 +45,7 @@ from respkv.search.arrays import CHUNK_ITEMS, Array, chunks, np, to_array, to_bi
 from respkv.search.index.ordering import Order
 from respkv.search.index.scoring import Evidence, Statistics
 from respkv.search.loading import ARRAYS_DIALECT, load, load_all, printer_for
-from respkv.search.schema import AnyField, GeoField, NumericField, TagField
+from respkv.search.schema import AnyField, Definition, GeoField, NumericField, TagField
 
 if TYPE_CHECKING:
     from respkv.search.view import View
@@ -79,6 +80,7 @@ class _Aggregation:
         self._view = view
         self._definition = view.index.definition
         self._fields = {field.name: field for field in self._definition.fields}
+        self._verbatim = _verbatim_fields(self._definition)
         self._budget = Budget(view.check, limits=request.limits)
         self._selection = view.index.select(
             request.query,
@@ -99,6 +101,8 @@ class _Aggregation:
             for step in request.steps[: request.merge_point]
             if not isinstance(step, LoadAll)
         ]
+        self._second_steps = [step for step in request.steps[: request.merge_point] if not isinstance(step, Filter)]
+        self._late_loads = [step for step in request.steps[request.merge_point :] if isinstance(step, Load | LoadAll)]
         self._shows_arrays = self._definition.on_json and request.dialect >= ARRAYS_DIALECT
         self._arrays = self._read_as_first_value() if self._shows_arrays else {}
         self._last_content: tuple[int, Any] = (-1, None)
@@ -186,9 +190,9 @@ class _Aggregation:
             return
         size = CHUNK_ITEMS // (1 + len(self._first_steps) // _FULL_ARRAYS_MAX)
         selected = self._selection.numbers
-        for step in self._first_steps:
-            for source in step.sources if isinstance(step, Load) and step.is_implicit else ():
-                if (field := self._fields.get(source.identifier)) is not None and not field.sortable:
+        for step in (step for step in self._first_steps if isinstance(step, Load)):
+            for identifier, _ in step.sources:
+                if (field := self._indexed_field(identifier, step)) and not self._is_sorted(identifier, step):
                     selected = selected - self._view.index.coerced(field)
         for numbers in chunks(to_array(self._selection.numbers - selected), self._view.check, size):
             yield numbers.tolist()
@@ -224,18 +228,18 @@ class _Aggregation:
 
     def _column(self, identifier: bytes, step: Load) -> Callable[[Array], Array] | None:
         """The vectorized form of `_value`, if that needs no document."""
-        index, field = self._view.index, self._fields.get(identifier)
+        index, field = self._view.index, self._indexed_field(identifier, step)
         if identifier == KEY:
             return lambda numbers: np.fromiter(map(index.key_of, numbers.tolist()), object, len(numbers))
-        if field is None or isinstance(field, GeoField) or identifier in self._selection.distances:
-            return None
-        column = index.column(field) if step.is_implicit or self._is_stored_verbatim(field) else None
+        column = None if field is None or identifier in self._selection.distances else index.column(field)
         return None if column is None else column.take
 
-    def _is_stored_verbatim(self, field: AnyField) -> bool:
-        if self._definition.on_json or not isinstance(field, TagField):
-            return False
-        return not field.sortable or field.unnormalized or field.case_sensitive
+    def _indexed_field(self, identifier: bytes, step: Load) -> AnyField | None:
+        """The field whose column has the values of a source, except those that it has coerced."""
+        if not step.is_implicit:
+            return self._verbatim.get(identifier)
+        field = self._fields.get(identifier)
+        return field if isinstance(field, (NumericField, TagField)) or self._is_sorted(identifier, step) else None
 
     def _first_positions(self, batch: Batch, order: Sequence[SortKey], count: int) -> Array:
         """The positions of the `count` rows with the lowest ranks."""
@@ -258,19 +262,17 @@ class _Aggregation:
                 yield number, properties
 
     def _whole_row(self, number: int, rank: bytes) -> Row:
-        steps, merge_point = self._request.steps, self._request.merge_point
-        properties = self._run_steps([step for step in steps[:merge_point] if not isinstance(step, Filter)], number)
+        properties = self._run_steps(self._second_steps, number)
         for name, identifier in self._arrays.items():
             if properties and name in properties:
                 properties[name] = self._all_values(identifier, number) or properties[name]
         row = Row(rank, self._held(properties or {}))
-        for step in steps[merge_point:]:
-            if isinstance(step, Load | LoadAll):
-                row.loaded.append(self._held(self._load(step, number)))
+        for step in self._late_loads:
+            row.loaded.append(self._held(self._load(step, number)))
         return row
 
     def _held(self, properties: Properties) -> Properties:
-        size = sum(len(name) + size_bytes(value) for name, value in properties.items())
+        size = sum(map(len, properties)) + sum(map(size_bytes, properties.values()))
         self._budget.hold(size, len(properties))
         self._budget.spend(1 + len(properties), size)
         return properties
@@ -319,14 +321,14 @@ class _Aggregation:
     def _value(self, identifier: bytes, number: int, step: Load) -> tuple[Value, ...]:
         """A tuple with the value, which may be null, or an empty one if it is missing."""
         index, field = self._view.index, self._fields.get(identifier)
-        is_indexed = step.is_implicit and isinstance(field, (NumericField, TagField))
+        indexed = self._indexed_field(identifier, step)
         value: Value
         if identifier == KEY:
             value = index.key_of(number)
         elif identifier in self._selection.distances:
             value = self._selection.distances[identifier].get(number)
-        elif field and ((is_indexed and number not in index.coerced(field)) or self._is_sorted(identifier, step)):
-            value = index.sort_value(field, number)
+        elif indexed and (number not in index.coerced(indexed) or self._is_sorted(identifier, step)):
+            value = index.sort_value(indexed, number)
         elif self._definition.on_json:
             return self._json_value(identifier if field is None else field.identifier, self._content(number), field)
         else:
@@ -347,6 +349,24 @@ class _Aggregation:
             self._last_content = number, self._view.content(self._view.index.key_of(number))
             self._view.check()
         return self._last_content[1]
+
+
+def _verbatim_fields(definition: Definition) -> dict[bytes, AnyField]:
+    """By the source that names it in a LOAD, each field whose column has the same values as the documents.
+
+    The column of a field that was added with SKIPINITIALSCAN may lack some.
+    """
+    scanned = definition.fields[: None if definition.scanned_fields is UNSET else definition.scanned_fields]
+    fields = [
+        field
+        for field in scanned
+        if isinstance(field, NumericField)
+        or (isinstance(field, TagField) and (not field.sortable or field.unnormalized or field.case_sensitive))
+    ]
+    by_source = {field.identifier: field for field in fields if definition.on_json and field.identifier[:1] == b"$"}
+    for field in definition.fields:  # a name hides a path
+        by_source.pop(field.name, None)
+    return by_source | {field.name: field for field in fields}
 
 
 def _by_number(batch: Batch, values: Array) -> Callable[[Array], Array]:

@@ -45,6 +45,17 @@ def test_documents_get_added_fields_when_they_are_written() -> None:
         assert found(sim.call("a", "FT.SEARCH docs word NOCONTENT")) == ["a", "b"]
 
 
+def test_load_finds_the_values_of_a_field_that_was_added_without_a_scan() -> None:
+    with Sim(nodes=1) as sim:
+        sim.call("a", "FT.CREATE docs SCHEMA color TAG")
+        for number in range(30):
+            sim.call("a", f"HSET {number} color red n 1 t 1")
+        red(sim)
+        assert sim.call("a", "FT.ALTER docs SKIPINITIALSCAN SCHEMA ADD n NUMERIC t TAG") == b"OK"
+        for name in "nt":
+            assert sim.call("a", f"FT.AGGREGATE docs * LOAD 1 @{name} GROUPBY 1 @{name}") == [1, [name.encode(), b"1"]]
+
+
 @pytest.mark.slow
 def test_a_new_shard_indexes_the_keys_that_it_receives() -> None:
     with Sim(nodes=1, shards=2) as sim:

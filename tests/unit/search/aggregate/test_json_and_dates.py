@@ -54,10 +54,12 @@ def test_dialect_3_computes_with_the_first_item_and_shows_all(shard: OneShard) -
     assert column(shard, "LOAD 1 @v FILTER 'exists(@v) && @v > 2' SORTBY 1 @v DIALECT 3") == ["[9]", "[[10,1]]"]
 
 
-@pytest.mark.parametrize("load", ["", "LOAD 1 @t"], ids=["vectorized", "row by row"])
+@pytest.mark.parametrize("load", ["", "LOAD 3 raw AS t"], ids=["vectorized", "row by row"])
 def test_calendar_functions_agree_with_datetime(load: str) -> None:
     times = [0, 951868799.9, 1517417144, 1735689599, 4107542400]
-    shards = Shards("t NUMERIC", {b"%d" % at: {b"t": b"%r" % each} for at, each in enumerate(times)})
+    shards = Shards(
+        "t NUMERIC", {b"%d" % at: dict.fromkeys([b"t", b"raw"], b"%r" % each) for at, each in enumerate(times)}
+    )
     dates = [datetime.fromtimestamp(int(each), UTC) for each in times]
     expected = {
         "minute": lambda date: date.replace(second=0).timestamp(),
