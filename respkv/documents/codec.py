@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import codecs
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from itertools import accumulate
 from operator import itemgetter
@@ -39,6 +39,7 @@ _CHECK_EVERY: Final = 4096
 _PIECES_BYTES_MAX: Final = DOCUMENT_BYTES_MAX * 3 // 2  # leaves room for the brackets and placeholders of each piece
 _ONLY_DIGITS: Final = bytes(48 if byte in b"0123456789" else byte if byte in b"." else 32 for byte in range(256))
 _LONG_INTEGER: Final = b" " + b"0" * 19  # after translation with _ONLY_DIGITS; any shorter integer fits into 64 bits
+_NOT_OPENING: Final = bytes(set(range(256)) - set(b"[{"))
 _DEPTH_CHANGES: Final = bytes.maketrans(b"[{]}", b"\1\1\xff\xff")
 _TOKEN: Final = re.compile(rb'"[^"]*+"|\[\]|\{\}|[][{},:]|[^][{},:"]+')
 
@@ -136,7 +137,7 @@ def _wrong_encoding(text: bytes) -> str:
 
 def check_depth(text: bytes, depth: int, check: Callable[[], None] = lambda: None) -> None:
     """Raises RespError unless the value in `text` fits below `depth` arrays and objects."""
-    if len(text) <= ONE_STEP_BYTES_MAX and depth + text.count(b"[") + text.count(b"{") <= DEPTH_MAX:
+    if len(text) <= ONE_STEP_BYTES_MAX and depth + len(text.translate(None, _NOT_OPENING)) <= DEPTH_MAX:
         return
     for _, window in pieces.scan(text):
         changes = memoryview(pieces.brackets_in(window).translate(_DEPTH_CHANGES)).cast("b")
@@ -165,15 +166,17 @@ def _decode_with_64_bit_integers(text: bytes) -> Json:
     return root[0]
 
 
-def serialize_each(values: Iterable[Json], document_bytes: int, check: Callable[[], None]) -> list[bytes]:
+def serialize_each(values: list[Json], document_bytes: int, check: Callable[[], None]) -> list[bytes]:
     """Prints the matches of a path in a document. Raises RespError as soon as they exceed `OUTPUT_BYTES_MAX`."""
     texts = []
-    output_bytes = 0
-    for text in map(printer(document_bytes, check), values):
+    output_bytes = next_check = 0
+    for text in map(serialize, values) if document_bytes <= ONE_STEP_BYTES_MAX else pieces.encode_each(values, check):
         texts.append(text)
         output_bytes += len(text)
-        check_output(output_bytes)
-        check()
+        if output_bytes > next_check:
+            check_output(output_bytes)
+            check()
+            next_check = min(output_bytes + _CHECK_EVERY, OUTPUT_BYTES_MAX)
     return texts
 
 

@@ -7,17 +7,27 @@ values. The exception is `!=`, the negation of `==`, which therefore holds for a
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from respkv.documents.codec import Json
 from respkv.documents.patterns import contains_pattern
-from respkv.documents.selectors import Budget, JsonNode, PathEvaluation, Selector, children
+from respkv.documents.selectors import (
+    CONTAINERS,
+    Budget,
+    JsonNode,
+    PathEvaluation,
+    Selector,
+    children,
+    static_steps,
+    static_values,
+)
 
-_ORDERS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+_OPERATORS: Final = {"==": operator.eq, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _NUMBERS: Final = (int, float)
 _CHARACTERS_PER_WORK: Final = 4096
+_STEPS_PER_WORK: Final = 8
 
 
 class Condition(Protocol):
@@ -28,10 +38,9 @@ class Condition(Protocol):
 class Filter:
     condition: Condition
 
-    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]:
-        for child in children(node):
-            if self.condition.holds(child[0], evaluation):
-                yield child
+    def select(self, parents: Iterable[JsonNode], evaluation: PathEvaluation) -> Iterator[JsonNode]:
+        holds = self.condition.holds
+        return (child for parent in parents for child in children(parent) if holds(child[0], evaluation))
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,14 +51,17 @@ class Constant:
         return [self.value]
 
 
-@dataclass(frozen=True, slots=True)
 class Reference:
     """A path from the root (`$`) or from the candidate (`@`)."""
 
-    is_from_root: bool
-    selectors: tuple[Selector, ...]
+    def __init__(self, is_from_root: bool, selectors: tuple[Selector, ...]) -> None:
+        self.is_from_root = is_from_root
+        self.selectors = selectors
+        self._steps = static_steps(selectors) if len(selectors) <= _STEPS_PER_WORK else None
 
     def values(self, candidate: Json, evaluation: PathEvaluation) -> list[Json]:
+        if self._steps is not None:
+            return static_values(evaluation.root if self.is_from_root else candidate, self._steps)
         if not self.is_from_root:
             return [node[0] for node in evaluation.nodes(self.selectors, candidate)]
         if id(self) not in evaluation.from_root:
@@ -80,13 +92,16 @@ class Not:
 
 @dataclass(frozen=True, slots=True)
 class Junction:
-    """`&&` if `combine` is `all`, and `||` if it is `any`."""
+    """`||` or `&&`"""
 
-    combine: Callable[[Iterable[bool]], bool]
+    is_disjunction: bool
     conditions: tuple[Condition, ...]
 
     def holds(self, candidate: Json, evaluation: PathEvaluation) -> bool:
-        return self.combine(each.holds(candidate, evaluation) for each in self.conditions)
+        for each in self.conditions:
+            if each.holds(candidate, evaluation) == self.is_disjunction:
+                return self.is_disjunction
+        return not self.is_disjunction
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,13 +120,14 @@ class Comparison:
         return False
 
     def _holds_for(self, left: Any, right: Any, evaluation: PathEvaluation) -> bool:
-        if self.symbol == "==":
-            return are_equal(left, right, evaluation)
-        if not _are_comparable(left, right, evaluation) or type(left) in (dict, list):
+        if type(left) in CONTAINERS:
+            evaluation.spend()
+            return self.symbol == "==" and are_equal(left, right, evaluation)
+        if not _are_comparable(left, right, evaluation):
             return False
         if self.symbol == "=~":
             return type(left) is str and contains_pattern(left, right, evaluation.spend)
-        return "=" in self.symbol if left is None else bool(_ORDERS[self.symbol](left, right))
+        return "=" in self.symbol if left is None else bool(_OPERATORS[self.symbol](left, right))
 
 
 def _are_comparable(left: Any, right: Any, budget: Budget) -> bool:
@@ -127,7 +143,7 @@ def are_equal(left: Any, right: Any, budget: Budget, *, is_strict: bool = False)
         for one, other in pending[-1]:
             if not _are_comparable(one, other, budget) or (is_strict and type(one) is not type(other)):
                 return False
-            if type(one) not in (dict, list):
+            if type(one) not in CONTAINERS:
                 if one != other:
                     return False
             elif len(one) != len(other):

@@ -91,10 +91,10 @@ class _Builder(Transformer[Token, Any]):
         return Filter(condition)
 
     def any(self, *conditions: Condition) -> Condition:
-        return Junction(any, conditions)
+        return Junction(True, conditions)
 
     def all(self, *conditions: Condition) -> Condition:
-        return Junction(all, conditions)
+        return Junction(False, conditions)
 
     def negation(self, condition: Condition) -> Condition:
         return Not(condition)

@@ -13,7 +13,16 @@ from typing import Any, Final, TypeAlias
 
 from respkv import errors
 from respkv.documents.codec import Json
-from respkv.documents.selectors import NAME, Location, PathEvaluation, Selector, Steps, resolve
+from respkv.documents.selectors import (
+    NAME,
+    Location,
+    PathEvaluation,
+    Selector,
+    Steps,
+    resolve,
+    static_steps,
+    static_values,
+)
 
 __all__ = ["Location", "Match", "Path", "compile_path"]
 
@@ -39,8 +48,7 @@ class Path:
         self._selectors = selectors
         self.is_legacy = is_legacy
         self.is_root = not selectors
-        steps = tuple(each.steps[0] for each in selectors if isinstance(each, Steps) and len(each.steps) == 1)
-        self.steps = steps if len(steps) == len(selectors) else None
+        self.steps = static_steps(selectors)
 
     def leading_names(self) -> Iterator[str]:
         """Yields the single names with which the path begins. It has no match in a document that lacks them."""
@@ -52,8 +60,7 @@ class Path:
     def values(self, document: Json, check: Callable[[], None]) -> list[Json]:
         """Returns the matching values, which are parts of `document` and not copies."""
         if self.steps is not None:
-            match = follow(document, self.steps)
-            return [] if match is None else [match[1]]
+            return static_values(document, self.steps)
         values = [node[0] for node in PathEvaluation(document, check).nodes(self._selectors, document)]
         check()  # each pass over a million matches takes a tenth of a second
         return values

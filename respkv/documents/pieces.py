@@ -193,6 +193,13 @@ def encode(value: Any, check: Callable[[], None]) -> bytes:
     return bytes(output)
 
 
+def encode_each(values: list[Any], check: Callable[[], None]) -> Iterator[bytes]:
+    """Yields the result of `encode` for each value. Weighing them together costs much less than singly."""
+    for start in range(0, len(values), _CHILDREN_PER_STEP):
+        chunk = values[start : start + _CHILDREN_PER_STEP]
+        yield from map(_encode, chunk) if _is_light(chunk) else (encode(value, check) for value in chunk)
+
+
 def _print(value: Any, output: bytearray, check: Callable[[], None]) -> None:
     is_object = type(value) is dict
     if not (is_object or type(value) is list) or _is_light(value):

@@ -6,8 +6,9 @@ A path is a sequence of *path selectors*. Each turns the nodes that the previous
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain, count, islice, repeat
 from typing import Any, Final, Protocol, TypeAlias
 
 from respkv import errors
@@ -22,11 +23,13 @@ NAME: Final = r"[-\w`~+#%$^\/:]+"
 MATCHES_MAX: Final = 1_000_000
 WORK_MAX: Final = 10_000_000
 """The limit of a `Budget`, in units of about a microsecond: the time to visit one value."""
+CONTAINERS: Final = frozenset({dict, list})
 _CHECK_EVERY: Final = 1000
 
 
 class Selector(Protocol):
-    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]: ...
+    def select(self, parents: Iterable[JsonNode], evaluation: PathEvaluation) -> Iterator[JsonNode]:
+        """Yields the nodes lazily. The caller accounts for them and for `parents`, and this for any other work."""
 
 
 class Budget:
@@ -65,13 +68,16 @@ class PathEvaluation(Budget):
         nodes: list[JsonNode] = [(start, None, None)]
         for selector in selectors:
             parents, nodes = nodes, []
-            for parent in parents:
-                self.spend()
-                for node in selector.select(parent, self):
-                    self.spend()
-                    nodes.append(node)
-                    if len(nodes) > MATCHES_MAX:
-                        raise errors.generic(f"the path matches more than {MATCHES_MAX} values; use a narrower path")
+            for start in range(0, len(parents), _CHECK_EVERY):  # a call for each node would dominate the cost
+                chunk = parents[start : start + _CHECK_EVERY]
+                selected = selector.select(chunk, self)
+                while len(found := [*islice(selected, _CHECK_EVERY)]) == _CHECK_EVERY and len(nodes) <= MATCHES_MAX:
+                    nodes += found
+                    self.spend(_CHECK_EVERY)
+                nodes += found
+                self.spend(len(chunk) + len(found))
+                if len(nodes) > MATCHES_MAX:
+                    raise errors.generic(f"the path matches more than {MATCHES_MAX} values; use a narrower path")
             if not nodes:
                 break
         return nodes
@@ -88,11 +94,8 @@ class PathEvaluation(Budget):
 def children(node: JsonNode) -> Iterator[JsonNode]:
     value = node[0]
     if type(value) is dict:
-        for name, child in value.items():
-            yield child, name, node
-    elif type(value) is list:
-        for index, child in enumerate(value):
-            yield child, index, node
+        return zip(value.values(), value, repeat(node))
+    return zip(value if type(value) is list else (), count(), repeat(node))
 
 
 def resolve(value: Any, step: str | int) -> str | int | None:
@@ -114,11 +117,14 @@ class Steps:
 
     steps: tuple[str | int, ...]
 
-    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]:
-        evaluation.spend(len(self.steps) - 1)
-        for step in self.steps:
-            if (found := resolve(node[0], step)) is not None:
-                yield node[0][found], found, node
+    def select(self, parents: Iterable[JsonNode], evaluation: PathEvaluation) -> Iterator[JsonNode]:
+        steps, further = self.steps, len(self.steps) - 1
+        for parent in parents:
+            if further:
+                evaluation.spend(further)
+            for step in steps:
+                if (found := resolve(parent[0], step)) is not None:
+                    yield parent[0][found], found, parent
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,17 +135,18 @@ class Slice:
     stop: int | None
     stride: int | None
 
-    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]:
-        if type(node[0]) is list:
-            for index in range(len(node[0]))[self.start : self.stop : self.stride]:
-                yield node[0][index], index, node
+    def select(self, parents: Iterable[JsonNode], evaluation: PathEvaluation) -> Iterator[JsonNode]:
+        for parent in parents:
+            if type(array := parent[0]) is list:
+                for index in range(len(array))[self.start : self.stop : self.stride]:
+                    yield array[index], index, parent
 
 
 class Wildcard:
     """`*`"""
 
-    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]:
-        return children(node)
+    def select(self, parents: Iterable[JsonNode], evaluation: PathEvaluation) -> Iterator[JsonNode]:
+        return chain.from_iterable(map(children, parents))
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,14 +155,38 @@ class Descent:
 
     selector: Selector
 
-    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]:
-        pending = [iter((node,))]
-        while pending:
-            for descendant in pending[-1]:
-                evaluation.spend()
-                if type(descendant[0]) in (dict, list):
-                    yield from self.selector.select(descendant, evaluation)
-                    pending.append(children(descendant))
-                    break
-            else:
-                pending.pop()
+    def select(self, parents: Iterable[JsonNode], evaluation: PathEvaluation) -> Iterator[JsonNode]:
+        return self.selector.select(_containers(parents, evaluation), evaluation)
+
+
+def _containers(nodes: Iterable[JsonNode], budget: Budget) -> Iterator[JsonNode]:
+    """Yields the non-empty containers among `nodes` and their descendants, in document order."""
+    pending, visited = [iter(nodes)], 0
+    while pending:
+        for node in pending[-1]:
+            visited += 1
+            if visited == _CHECK_EVERY:
+                budget.spend(visited)
+                visited = 0
+            if type(node[0]) in CONTAINERS and node[0]:
+                yield node
+                pending.append(children(node))
+                break
+        else:
+            pending.pop()
+    budget.spend(visited)
+
+
+def static_steps(selectors: Sequence[Selector]) -> tuple[str | int, ...] | None:
+    """The names and indexes of a path that consists of single ones, or else None."""
+    steps = tuple(each.steps[0] for each in selectors if isinstance(each, Steps) and len(each.steps) == 1)
+    return steps if len(steps) == len(selectors) else None
+
+
+def static_values(value: Any, steps: tuple[str | int, ...]) -> list[Json]:
+    """The match of such a path, in a list that is empty if there is none."""
+    for step in steps:
+        if (found := resolve(value, step)) is None:
+            return []
+        value = value[found]
+    return [value]

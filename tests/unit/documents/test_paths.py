@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from respkv.documents.codec import serialize
+from respkv.documents.codec import DOCUMENT_BYTES_MAX, serialize, serialize_each
 from respkv.documents.grammar import NESTING_MAX
 from respkv.documents.paths import PATH_BYTES_MAX, compile_path
 from respkv.documents.selectors import WORK_MAX, Budget
@@ -164,6 +164,22 @@ def test_the_work_is_limited() -> None:
 def test_a_long_evaluation_can_be_suspended(path: bytes) -> None:
     compile_path(path).values([[0] * 10_000, [0] * 10_000], check := Mock())
     assert check.call_count >= 9
+
+
+@pytest.mark.parametrize("path", [b"$[*].a", b"$..a", b"$[0:].a"])
+def test_the_work_on_many_values_is_counted_in_chunks(path: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Budget, "spend", spend := Mock())
+    assert compile_path(path).values([{"a": n} for n in range(2500)], Mock()) == list(range(2500))
+    assert spend.call_count < 20
+    assert sum(call.args[0] for call in spend.call_args_list) >= 7500
+
+
+def test_the_matches_in_a_large_document_are_printed_in_steps_of_similar_size() -> None:
+    matches: list[Any] = [{"a": n} for n in range(1000)]
+    assert serialize_each(matches, DOCUMENT_BYTES_MAX, check := Mock()) == list(map(serialize, matches))
+    assert check.call_count < 10
+    assert serialize_each([1, large := [0] * 100_000], DOCUMENT_BYTES_MAX, check) == [b"1", serialize(large)]
+    assert check.call_count > 100
 
 
 def test_few_long_paths_are_cached() -> None:
