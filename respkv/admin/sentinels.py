@@ -56,30 +56,30 @@ class _Answer(NamedTuple):
 
 
 def is_sentinel(address: Address, options: SentinelOptions) -> bool:
-    """Whether the server is a Sentinel, which lacks ECHO. Raises ClientError if it does not answer.
-
-    Redis rejects an unknown command without a login, so it gets no password here. Valkey needs one.
-    """
-    logins = (address.user, address.password), options.login(address)
+    """Whether the server is a Sentinel. Raises ClientError if it does not answer."""
+    if not may_be_sentinel(address):
+        return False
+    if options.password:  # then a Sentinel must not get the master's
+        return True
     with Client(replace(address, password=""), ANSWER_S) as server:
-        refusal = _refusal(server, "ECHO", "")
-        if error_code(refusal) == "NOAUTH" and _lacks_sentinel_command(server):
-            return False
-        for user, password in dict.fromkeys(logins):
-            if password and error_code(refusal) == "NOAUTH":
-                _refusal(server, "AUTH", *filter(None, [user]), password)
-                refusal = _refusal(server, "ECHO", "")
-        return is_unknown_command(refusal) and not _lacks_sentinel_command(server)
+        user, password = options.login(address)
+        if password and error_code(_refusal(server, "ECHO", "")) == "NOAUTH":  # a proxy may refuse QUIT too
+            _refusal(server, "AUTH", *filter(None, [user]), password)
+        return is_unknown_command(_refusal(server, "ECHO", ""))
 
 
 def may_be_sentinel(address: Address) -> bool:
-    """Whether a server that refuses the login could be a Sentinel. Redis tells without a login, but Valkey does not."""
+    """Whether the server responds like a Sentinel to a client without a login. Raises ClientError.
+
+    A Sentinel has SENTINEL, but neither ECHO nor QUIT. Valkey answers NOAUTH even to a command that it lacks, but its
+    data servers accept QUIT without a login.
+    """
     with Client(replace(address, password=""), ANSWER_S) as server:
-        return not _lacks_sentinel_command(server)
-
-
-def _lacks_sentinel_command(server: Client) -> bool:
-    return is_unknown_command(_refusal(server, "SENTINEL", "MASTERS"))
+        echo = _refusal(server, "ECHO", "")
+        is_locked = error_code(echo) == "NOAUTH"
+        if not (is_locked or is_unknown_command(echo)) or is_unknown_command(_refusal(server, "SENTINEL", "MASTERS")):
+            return False
+        return not is_locked or _refusal(server, "QUIT") is not None
 
 
 def _refusal(server: Client, *command: str) -> ClientError | None:
@@ -157,6 +157,8 @@ class Sentinels:
         except ClientError as error:
             if error.code not in ("NOAUTH", "NOPERM"):
                 raise
+        if not may_be_sentinel(address):  # a data server may be listed too, or have taken over a Sentinel's address
+            raise ClientError("it is not a Sentinel", "ERR")
         user, password = self._options.login(address)
         if refusal := _refusal(sentinel, "AUTH", *filter(None, [user]), password):
             raise ClientError(f"it refuses the login; {LOGIN_REMEDY}", refusal.code)
