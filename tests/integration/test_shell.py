@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
+import tracemalloc
 from contextlib import closing, contextmanager
 
 import pexpect
@@ -15,7 +16,7 @@ import pytest
 
 from respkv.admin.client import Address, ClientError
 from respkv.cli import main
-from respkv.cli.shell.batch import PIPELINE_BYTES_MAX
+from respkv.cli.shell.batch import PIPELINE_BYTES_MAX, PipelinedBatch
 from respkv.cli.shell.session import Session
 from tests.support.cluster import START_S, environment, wait_until
 from tests.support.running import respkv
@@ -387,6 +388,25 @@ def test_pipe_keeps_the_rules_of_piped_input(shell, wire, lines, problem):
     status, _, errors = shell("--pipe", stdin=b"SET k 1\nSET k 2\n" + lines)
     assert (status, wire("GET k")) == (1, b"2")
     assert problem in errors
+
+
+def test_pipe_holds_one_copy_of_a_large_value(port, wire, tmp_path):
+    size = 8 << 20
+    (file := tmp_path / "input").write_bytes(
+        b"SET k 1\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$%d\r\n%b\r\nAPPEND k a\n" % (size, b"v" * size)
+    )
+    tracemalloc.start()
+    try:
+        with (
+            closing(Session(Address("localhost", port), 0, is_raw=True, is_quiet=True)) as session,
+            file.open("rb") as stream,
+        ):
+            session.connect()
+            assert PipelinedBatch(session).run(stream) == 0
+        assert tracemalloc.get_traced_memory()[1] < 1.5 * size
+    finally:
+        tracemalloc.stop()
+    assert wire("STRLEN k") == size + 1
 
 
 def test_pipe_may_end_with_quit(shell, wire):

@@ -7,6 +7,7 @@ import io
 
 import pytest
 
+from respkv.cli.shell import lines
 from respkv.cli.shell.lines import CHUNK_BYTES, InputError, read_commands
 
 LINES = ["# it's a \"seed", "SELECT 9", "", "  # indented", '  SET k "é 😀 # b"', "FLUSHDB"]
@@ -84,3 +85,40 @@ def test_a_command_is_yielded_as_soon_as_its_line_has_arrived(encoding):
     stream = Trickle("PING\nPING\n".encode(encoding))
     assert next(read_commands(stream)) == (1, [b"PING"])
     assert stream.tell() == len("PING\n".encode(encoding))
+
+
+def resp(*words: bytes) -> bytes:
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
+
+
+@pytest.mark.parametrize("stream", [io.BytesIO, Trickle])
+def test_resp_and_text_keep_their_line_numbers_however_they_arrive(stream):
+    value = b"\r\n*1\r\n$4\r\nPING\r\n"
+    data = resp(b"PING") + resp(b"ECHO", value) + resp() + resp(b"ECHO", b"") + b"GET a\n" + resp(b"PING") * 2
+    assert list(read_commands(stream(data), accepts_resp=True)) == [
+        (1, [b"PING"]), (4, [b"ECHO", value]), (14, [b"ECHO", b""]),
+        (19, [b"GET", b"a"]), (20, [b"PING"]), (23, [b"PING"])
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        b"*1\r\n$4\r\nPINGab", b"*1\r\n+PING\r\n", b"*1\r\n:1\r\n", b"*1\r\n$-1\r\n", b"*-1\r\n",
+        b"*1\r\n*1\r\n$1\r\na\r\n", b"*1\r\n-ERR\r\n", b"*1\r\n,1.5\r\n", b"*1\r\n%1\r\n*0\r\n*0\r\n",
+        b"*1\r\n?\r\n", b"*1\r\n$9999999999\r\na\r\n", resp(b"CLIENT", b"REPLY", b"OFF"),
+    ],
+)  # fmt: skip
+def test_what_only_hiredis_accepts_is_rejected_after_the_commands_before_it(bad):
+    commands = read_commands(io.BytesIO(resp(b"PING") * 3 + bad + resp(b"PING")), accepts_resp=True)
+    assert [next(commands)[0] for _ in range(3)] == [1, 4, 7]
+    with pytest.raises(InputError, match="line 10: "):
+        next(commands)
+
+
+def test_python_reads_the_arguments_of_one_resp_command_per_chunk(monkeypatch):
+    calls, read_argument = [], lines._read_argument
+    monkeypatch.setattr(lines, "_read_argument", lambda source: calls.append(1) or read_argument(source))
+    data = resp(b"SET", b"key", b"value") * 10_000
+    assert len(list(read_commands(io.BytesIO(data), accepts_resp=True))) == 10_000
+    assert len(calls) <= 3 * (len(data) // CHUNK_BYTES + 2)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from io import BufferedIOBase
 from itertools import chain, repeat, takewhile
 from typing import Final
@@ -48,8 +48,7 @@ class Batch:
         try:
             if stream.seekable():  # a file can be checked as a whole, unlike a pipe
                 start = stream.tell()
-                for _ in self._read(stream):
-                    pass
+                deque(self._read(stream), maxlen=0)
                 stream.seek(start)
             consequence = "this line and the later ones were not sent"
             self._send_all(self._read(stream))
@@ -150,7 +149,7 @@ class PipelinedBatch(Batch):
 
     def _send(self, number: int, words: Sequence[bytes]) -> None:
         name = words[0].lower()
-        if name in self._pipelined_names:
+        if name in self._pipelined_names and sum(map(len, words)) < PIPELINE_BYTES_MAX:
             data = packed(words)
             if len(self._data) + len(data) > PIPELINE_BYTES_MAX:
                 self._flush()
@@ -169,22 +168,17 @@ class PipelinedBatch(Batch):
             return
         pending, data = self._pending, bytes(self._data)
         self._pending, self._data = [], bytearray()
-        last = pending[-1][0]
-        with _reporting_unanswered(pending[0][0], last):
+        number, last = pending[0][0], pending[-1][0]
+        try:
             self._session.send_pipeline(data)
-        for number, words in pending:
-            with _reporting_unanswered(number, last):
-                reply = self._session.read_pipelined(words)
-            self._record(number, reply)
+            for number, words in pending:
+                self._record(number, self._session.read_pipelined(words))
+        except ClientError as error:
+            raise _Stopped(f"{error}; {_unanswered(number, last)}") from None
+        except KeyboardInterrupt:
+            print_error(f"interrupted; {_unanswered(number, last)}")
+            raise
 
 
-@contextmanager
-def _reporting_unanswered(first: int, last: int) -> Iterator[None]:
-    outcome = f"the commands of lines {first} to {last} may have been applied, and the later ones were not sent"
-    try:
-        yield
-    except ClientError as error:
-        raise _Stopped(f"{error}; {outcome}") from None
-    except KeyboardInterrupt:
-        print_error(f"interrupted; {outcome}")
-        raise
+def _unanswered(first: int, last: int) -> str:
+    return f"the commands of lines {first} to {last} may have been applied, and the later ones were not sent"

@@ -6,10 +6,14 @@ import codecs
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from io import BufferedIOBase
+from contextlib import suppress
+from io import BufferedIOBase, BufferedReader, BytesIO, RawIOBase
 from itertools import chain
-from typing import Final
+from typing import Any, Final
 
+import hiredis
+
+from respkv.cli.shell.session import packed
 from respkv.config.textfile import TRAILING_COMMENT, UNDECODABLE, invisible_character
 from respkv.quoting import UnbalancedQuotesError, split_words, without_quoted
 
@@ -19,8 +23,8 @@ _START: Final = re.compile(rb"(?:\s*%b){0,8}\s*" % _BOM)  # concatenated files h
 _NAME: Final = re.compile(rb"\S{0,100}")
 _ASCII: Final = re.compile(rb"[!-~]*")
 _RESP_HEADER: Final = re.compile(rb"\*\d+")
-_RESP_COUNT: Final = re.compile(rb"\*(\d{1,10})\r")
-_RESP_LENGTH: Final = re.compile(rb"\$(\d{1,10})\r")
+_RESP_COUNT: Final = re.compile(rb"\*(\d{1,10})\r\n")
+_RESP_LENGTH: Final = re.compile(rb"\$(\d{1,10})\r\n")
 _JOINED_LINES: Final = (
     (re.compile(rb"\r"), "a CR is inside the line; end lines with LF or CRLF, or quote the value"),
     (re.compile(rb"%b(?<=\S%b)" % (_BOM, _BOM)), "a byte-order mark is inside a word; end the line before it"),
@@ -40,46 +44,66 @@ def read_commands(
     An InputError names that line. `before_read` is called whenever the next read may wait for more input.
     """
     number = 1
-    lines = _lines(_chunks(stream, before_read))
+    source = BufferedReader(_ChunkStream(_chunks(stream, before_read)), CHUNK_BYTES)
     try:
-        for line in lines:
+        for line in _lines(source):
+            commands: Iterable[tuple[list[bytes], int]]
             if accepts_resp and line.startswith((b"*", b"$", _BOM + b"*")):
-                words = _parse_resp(line.removeprefix(_BOM), lines)
-                line_count = 1 + sum(2 + word.count(b"\n") for word in words)
+                commands = _resp_commands(line.removeprefix(_BOM), source)
             else:
-                words, line_count = parse_line(line), 1
-            if words:
-                yield number, words
-            number += line_count
+                commands = [(parse_line(line), 1)]
+            for words, line_count in commands:
+                if words:
+                    yield number, words
+                number += line_count
     except InputError as error:
         raise InputError(f"line {number}: {error}") from None
 
 
-def _parse_resp(header: bytes, lines: Iterator[bytes]) -> list[bytes]:
-    """Returns the words of the RESP command that starts with `header` and continues in `lines`."""
-    words = []
-    for _ in range(_resp_number(_RESP_COUNT, header, "*COUNT")):
-        length = _resp_number(_RESP_LENGTH, _next_resp_line(lines), "$LENGTH")
-        value = bytearray(_next_resp_line(lines))
-        while len(value) <= length:  # the value contains LF
-            value += b"\n" + _next_resp_line(lines)
-        if value[length:] != b"\r":
-            raise InputError(f"an argument does not end with CRLF after its length of {length}; count bytes")
-        words.append(bytes(value[:length]))
+def _resp_commands(header: bytes, source: BufferedReader[_ChunkStream]) -> Iterator[tuple[list[bytes], int]]:
+    """Yields the RESP command that starts with `header` and those buffered after it, each with its number of lines."""
+    words = [_read_argument(source) for _ in range(_resp_number(_RESP_COUNT, header, "*COUNT"))]
     check_supported(words)
-    return words
+    yield words, 1 + sum(2 + word.count(b"\n") for word in words)
+    for words, data in _buffered_commands(source):
+        check_supported(words)
+        yield words, data.count(b"\n")
+
+
+def _buffered_commands(source: BufferedReader[_ChunkStream]) -> list[tuple[list[bytes], bytes]]:
+    """Consumes the complete RESP commands at the start of the buffer, and returns each with its encoding.
+
+    hiredis also accepts malformed input, so this stops at the first command that does not encode to the same bytes.
+    """
+    buffered, reader = source.peek(), hiredis.Reader()
+    commands, end = [], 0
+    reader.feed(buffered)
+    with suppress(hiredis.ProtocolError, TypeError, MemoryError):
+        while buffered.startswith(b"*", end) and (words := reader.gets()):
+            if not buffered.startswith(data := packed(words), end):
+                break
+            commands.append((words, data))
+            end += len(data)
+    source.read(end)
+    return commands
+
+
+def _read_argument(source: BufferedReader[_ChunkStream]) -> bytes:
+    length = _resp_number(_RESP_LENGTH, source.readline(), "$LENGTH")
+    with BytesIO() as value:  # it grows with the input, whatever length is declared, and is returned without a copy
+        while (missing := length - value.tell()) and (part := source.read(min(missing, CHUNK_BYTES))):
+            value.write(part)
+        if len(end := source.read(2)) < 2:
+            raise InputError("the input ends inside this command")
+        if end != b"\r\n":
+            raise InputError(f"an argument does not end with CRLF after its length of {length}; count bytes")
+        return value.getvalue()
 
 
 def _resp_number(pattern: re.Pattern[bytes], line: bytes, form: str) -> int:
     if match := pattern.fullmatch(line):
         return int(match[1])
     raise InputError(f"the RESP input is malformed or truncated: expected {form} and CRLF")
-
-
-def _next_resp_line(lines: Iterator[bytes]) -> bytes:
-    if (line := next(lines, None)) is None:
-        raise InputError("the input ends inside this command")
-    return line
 
 
 def parse_line(line: bytes) -> list[bytes]:
@@ -120,7 +144,7 @@ def is_quit(words: Sequence[bytes]) -> bool:
 
 
 def _content(line: bytes) -> bytes:
-    return line[len(_prefix(_START, line)) :].rstrip(b" \t\r")
+    return line[len(_prefix(_START, line)) :].rstrip(b" \t\r\n")
 
 
 def _prefix(pattern: re.Pattern[bytes], line: bytes) -> bytes:
@@ -146,14 +170,29 @@ def _chunks(stream: BufferedIOBase, before_read: Callable[[], None]) -> Iterator
         raise InputError(UNDECODABLE) from None
 
 
-def _lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Splits at LF. Values can contain CR, so that ends lines only in an input without LF."""
-    pending, has_lf = bytearray(), False
-    for chunk in chunks:
-        *ended, rest = chunk.split(b"\n")
-        if ended:
-            ended[0] = b"".join((pending, ended[0]))
-            pending, has_lf = bytearray(), True
-            yield from ended
-        pending += rest
-    yield from [bytes(pending)] if has_lf else bytes(pending).splitlines()
+class _ChunkStream(RawIOBase):
+    """Presents `chunks` as a stream, so that a BufferedReader can split them."""
+
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks = filter(None, chunks)
+        self._rest = b""
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        chunk = self._rest or next(self._chunks, b"")
+        size = min(len(chunk), len(buffer))
+        buffer[:size], self._rest = chunk[:size], chunk[size:]
+        return size
+
+
+def _lines(source: BufferedReader[_ChunkStream]) -> Iterator[bytes]:
+    """Splits after LF. Values can contain CR, so that ends lines only in an input without LF."""
+    line = source.readline()
+    if not line.endswith(b"\n"):
+        yield from line.splitlines()
+        return
+    while line:
+        yield line
+        line = source.readline()

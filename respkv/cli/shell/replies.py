@@ -13,6 +13,8 @@ STATUS, ERROR, STRING, VERBATIM, NULL, BOOLEAN, ARRAY, MAP, SET, PUSH = "+-$=_#*
 _NUMBERS: Final = {":": "integer", ",": "double", "(": "big number"}
 _AGGREGATES: Final = {ARRAY: ("array", ")"), MAP: ("hash", "#"), SET: ("set", "~"), PUSH: ("push", ")")}
 """The name of each, and the character after the number of an element."""
+_SIZED: Final = frozenset((STRING, VERBATIM, *_AGGREGATES))
+_KINDS: Final = frozenset((STATUS, ERROR, NULL, BOOLEAN, *_NUMBERS, *_SIZED))
 _LINE_BYTES_MAX: Final = 1 << 24
 
 
@@ -28,18 +30,21 @@ class Reply(NamedTuple):
         """The text of the first error that the reply is or contains."""
         if self.kind == ERROR:
             return self.text
-        return next((text for item in self.items if (text := item.error) is not None), None)
+        for item in self.items:
+            if (text := item.error) is not None:
+                return text
+        return None
 
 
 def read_reply(stream: BufferedIOBase) -> Reply:
     """Raises EOFError, OSError, or ValueError if the stream is not RESP."""
     line = stream.readline(_LINE_BYTES_MAX)
     kind, text = line[:1].decode("latin-1"), line[1:-2]
-    if line and kind not in (STATUS, ERROR, STRING, VERBATIM, NULL, BOOLEAN, *_NUMBERS, *_AGGREGATES):
+    if line and kind not in _KINDS:
         raise ValueError(f"a reply starts with {printable(line[:20].strip())}")
     if not line.endswith(b"\r\n"):
         raise EOFError
-    if kind not in (STRING, VERBATIM, *_AGGREGATES):
+    if kind not in _SIZED:
         return Reply(kind, text)
     if (size := int(text)) < 0:
         return Reply(NULL)

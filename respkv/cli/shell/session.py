@@ -16,6 +16,7 @@ from respkv.cli.shell.prerequisites import is_prerequisite
 from respkv.cli.shell.replies import ARRAY, ERROR, PUSH, STATUS, Reply
 
 _LOGIN_S: Final = 10.0
+_SEND_BYTES: Final = 1 << 16
 _QUEUED: Final = Reply(STATUS, b"QUEUED")
 STREAMING: Final = (b"monitor", b"subscribe", b"psubscribe", b"ssubscribe")
 _UNSUBSCRIBING: Final = (b"unsubscribe", b"punsubscribe", b"sunsubscribe")
@@ -71,6 +72,7 @@ class _Connection(Client):
     def __init__(self, address: Address, state: _State) -> None:
         super().__init__(replace(address, password=""), _LOGIN_S)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # a command may take several writes
         self._stream = self._socket.makefile("rb")
         try:
             for words in state.commands():
@@ -84,7 +86,17 @@ class _Connection(Client):
         self._socket.settimeout(None)
 
     def send_command(self, words: Sequence[bytes]) -> None:
-        self.send(packed(words))
+        data = bytearray(b"*%d\r\n" % len(words))
+        for word in words:
+            data += b"$%d\r\n" % len(word)
+            if len(data) + len(word) > _SEND_BYTES:  # a large argument is not copied
+                self.send(bytes(data))
+                self.send(word)
+                data.clear()
+            else:
+                data += word
+            data += b"\r\n"
+        self.send(bytes(data))
 
     def read_reply(self) -> Reply:
         try:
@@ -189,7 +201,8 @@ class Session:
         connection = self.connect()
         while (reply := connection.read_reply()).kind == PUSH:
             pass
-        self._note(words, reply)
+        if self.queued is not None:  # otherwise only a prerequisite changes the connection
+            self._note(words, reply)
         return reply
 
     def print_replies(self, items: Sequence[Reply]) -> None:
