@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.scenarios.server.test_random_pipelines import on_three_shards
+from tests.scenarios.server.transcripts import on_three_shards
 from tests.support.cluster import wait_until
 from tests.support.random_pipelines import transcript
 from tests.support.seeds import seeds

@@ -20,8 +20,8 @@ from respkv.admin.transfer.source import CannotContinue
 from respkv.cli import compare as comparing
 from respkv.cli import live_import, main
 from respkv.tunables import Tunables
+from tests.compat.followers import following, output_of
 from tests.compat.import_sources import PROGRAMS, WAIT_S, Connection, Sources, compare
-from tests.compat.test_standby_targets import following, output_of
 from tests.support.archiving import archiving
 from tests.support.certificates import Authority
 from tests.support.cluster import free_ports, wait_until

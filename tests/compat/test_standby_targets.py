@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-from contextlib import contextmanager
 from urllib.request import urlopen
 
 import pytest
@@ -14,9 +11,10 @@ import redis
 from respkv import cli
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.opening import open_destination
+from tests.compat.followers import following, output_of
 from tests.support.archiving import archiving
 from tests.support.certificates import Authority
-from tests.support.cluster import ROOT, STOP_S, environment, free_ports, running_redis, wait_until
+from tests.support.cluster import free_ports, running_redis, wait_until
 from tests.support.running import stable_cluster
 from tests.support.s3_mock import S3Mock
 from tests.support.wire import HOST
@@ -30,29 +28,12 @@ def archiver(single, tmp_path):
         yield archiver
 
 
-@contextmanager
-def following(destination, url, *flags, variables={}):  # noqa: B006
-    words = [sys.executable, "-m", "respkv", "restore", str(destination), "--follow", "--url", url, *flags]
-    options = {"stderr": subprocess.STDOUT, "stdout": subprocess.PIPE, "text": True, "cwd": ROOT}
-    with subprocess.Popen(words, env=environment({}) | variables, **options) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
 def wait_for(process, client, value):
     def has_arrived():
         return process.poll() is not None or client.get("key") == value
 
     wait_until(has_arrived, "the key has arrived")
     assert process.poll() is None, process.stdout.read()
-
-
-def output_of(process, status):
-    output = process.communicate(timeout=STOP_S)[0]
-    assert process.returncode == status, output
-    return output
 
 
 def test_a_restricted_user_follows_over_tls_through_a_read_only_period(single, archiver, tmp_path):

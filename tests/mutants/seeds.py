@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.families import CI_SEEDS, FAMILIES
 from tests.sim.simulation import run
-from tests.sim.test_simulation import CI_SEEDS, FAMILIES
 
 
 @pytest.mark.parametrize("seed", [first + offset for first, *_ in FAMILIES.values() for offset in range(CI_SEEDS)])

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.released.version import CURRENT, Program, cluster
-from tests.scenarios.server.test_random_pipelines import on_one_shard
+from tests.scenarios.server.transcripts import on_one_shard
 from tests.support.cluster import STABLE_LEADERS, wait_until
 from tests.support.random_pipelines import transcript
 from tests.support.wire import Wire

@@ -10,7 +10,7 @@ import pytest
 
 from respkv.shard.pipeline.round_load import ROUND_TRIP_S_MIN
 from respkv.tunables import Tunables
-from tests.scenarios.cluster.test_gathering import COUNT, moves
+from tests.scenarios.cluster.gathering import COUNT, moves
 from tests.scenarios.faults.load import POLL_S, Client, Round, running
 from tests.sim.cluster import Sim
 

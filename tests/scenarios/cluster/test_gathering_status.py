@@ -7,7 +7,7 @@ import pytest
 from respkv.admin.client import parse_shards
 from respkv.admin.overview import NodeStatus
 from respkv.admin.summary import Summary, summarize
-from tests.scenarios.cluster.test_gathering import EAGER, QUICK, Scripting, Transacting
+from tests.scenarios.cluster.gathering import EAGER, QUICK, Scripting, Transacting
 from tests.scenarios.faults.load import running
 from tests.sim.cluster import Sim
 

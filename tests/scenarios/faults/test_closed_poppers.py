@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenarios.faults.test_sentinel import agreed_master, fail_over
+from tests.scenarios.faults.sentinel import agreed_master, fail_over
 from tests.sim.cluster import Sim
 
 JOB = b"$1\r\na\r\n"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-from random import Random
 from unittest import mock
 
 import pytest
@@ -16,6 +15,7 @@ from respkv.shard.protocol.messages import FORWARDED
 from respkv.shard.replica.space import PROBE_EVERY_S
 from respkv.tunables import Tunables
 from tests.scenarios.faults.load import wait_for_progress, writing
+from tests.scenarios.faults.small_disk import HEADROOM_BYTES, KIB, SMALL_DISK, VALUE, recover, write
 from tests.sim.cluster import Sim
 from tests.sim.faults.capacity import QUOTA_EXCEEDED, Capacity, refuse_opening, remove_limit
 from tests.sim.faults.degraded import degrade, free_disk
@@ -23,11 +23,7 @@ from tests.sim.mutations import finds
 from tests.sim.storage import SMALL_FILES, trim_logs
 from tests.support.write_log import assert_no_errors, on_other_nodes
 
-KIB = 1 << 10
-HEADROOM_BYTES = 1024 * KIB
-SMALL_DISK = {"disk_headroom_bytes": HEADROOM_BYTES, "journal_segment_bytes": 64 * KIB, "segment_bytes": 64 * KIB}
 SMALL_WINDOW = Tunables(replication_window_bytes=64 * KIB, replication_message_bytes=16 * KIB)
-VALUE = Random(0).randbytes(16 * KIB)
 FORWARDS_AFTER_S = CONFIRM_S + 0.5  # until then, a degraded node rejects writes
 
 
@@ -42,24 +38,8 @@ def halt(sim: Sim, name: str, **kind: bool) -> None:
     sim.run(FORWARDS_AFTER_S)
 
 
-def write(sim: Sim, count: int, through: str = "a", *, pause_s: float = 0.02) -> list[str]:
-    keys = [f"key{number}" for number in range(count)]
-    with sim.connect(through) as client:
-        for key in keys:
-            assert client(["SET", key, VALUE]) == b"OK"
-            sim.run(pause_s)
-    return keys
-
-
 def terms(sim: Sim) -> list[int]:
     return [sim.world.leader_of(shard).group.term for shard in sim.world.shards]
-
-
-def recover(sim: Sim, names: str) -> None:
-    for name in names:
-        remove_limit(sim[name].disk)
-    sim.run_until(lambda: not any(sim.info(name, "respkv")["degraded"] for name in names), "the nodes recover")
-    sim.assert_replicas_equal()
 
 
 @pytest.mark.sample(1)

@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from respkv.shard.replica.space import REOPEN_BACKOFF_MAX_S
-from tests.scenarios.faults.test_full_disk import HEADROOM_BYTES, SMALL_DISK, VALUE, recover, write
+from tests.scenarios.faults.small_disk import HEADROOM_BYTES, SMALL_DISK, VALUE, recover, write
 from tests.sim.cluster import Sim
 from tests.sim.faults.capacity import Capacity, refuse_opening
 

@@ -6,6 +6,7 @@ import pytest
 import redis
 
 from respkv.admin.client import parse_info
+from tests.scenarios.faults.sentinel import agreed_master, fail_over, master_of
 from tests.sim.cluster import Sim
 from tests.sim.node import address_of
 from tests.sim.sockets import RedisConnection
@@ -15,23 +16,6 @@ from tests.sim.sockets import RedisConnection
 def sim():
     with Sim(sentinel_port=26379) as sim:
         yield sim
-
-
-def master_of(sim, name):
-    """Returns the master that a node names, or None if it names none."""
-    with sim.connect(name, sentinel=True) as wire:
-        address = wire("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster")
-    return address and next(each for each in sim.world.names if address_of(each).host.encode() == address[0])
-
-
-def agreed_master(sim, names="abc"):
-    """Waits until all of these nodes name the same one of them as the master, and returns it."""
-
-    def agreed():
-        first, *others = (master_of(sim, name) for name in names)
-        return first if first in list(names) and set(others) == {first} else None
-
-    return sim.run_until(agreed, "the nodes agree on a master")
 
 
 def test_the_listed_replicas_report_that_role_and_accept_writes(sim):
@@ -92,13 +76,6 @@ def test_the_quorum_check_succeeds_only_on_the_side_that_can_name_a_master(sim):
     assert check("b").startswith("+OK 2 usable Sentinels.")
     sim.heal()
     sim.run_until(lambda: check("a").startswith("+OK 3"), "the quorum is back")
-
-
-def fail_over(sim, name, password=""):
-    with sim.connect(name, sentinel=True) as wire:
-        if password:
-            wire(f"AUTH {password}")
-        return wire("SENTINEL FAILOVER mymaster")
 
 
 def info(sim, name):

@@ -9,7 +9,7 @@ import pytest
 
 from respkv.raft.messages import ACK, APPEND
 from respkv.shard.protocol.messages import FORWARDED, READ_DONE
-from tests.scenarios.shard.support import append, assert_converged, last_index, outcomes, stored
+from tests.scenarios.shard.support import append, assert_converged, hold_change_in_flight, last_index, outcomes, stored
 from tests.sim.cluster import Sim
 from tests.sim.executions import submit
 
@@ -260,16 +260,6 @@ def test_reads_in_an_entry_with_an_unknown_outcome_are_retried(sim):
 
 
 # -- reads of a collection that the entry in flight changes
-
-
-def hold_change_in_flight(sim):
-    """Proposes the second element of `list`, and returns the hold that keeps it from being committed."""
-    sim.call("a", "RPUSH list 1")
-    sim.wait_caught_up()
-    acks = sim.hold(ACK, targets="a")
-    sim.send("a", "RPUSH list 2")
-    sim.run(0.005)
-    return acks
 
 
 @on_leader_and_follower
