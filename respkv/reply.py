@@ -96,6 +96,14 @@ class Pairs:
     def __init__(self, pairs: Iterable[tuple[Any, Any]]) -> None:
         self.words = list(chain.from_iterable(pairs))
 
+    @classmethod
+    def of_columns(cls, names: list[Any], values: list[Any]) -> Pairs:
+        """Pairs the items of two lists of equal length, without creating a tuple for each pair."""
+        pairs = cls.__new__(cls)
+        words = pairs.words = names * 2
+        words[::2], words[1::2] = names, values
+        return pairs
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Pairs) and other.words == self.words
 

@@ -76,7 +76,7 @@ def size_of(reply: Any) -> int:
     elements = _ELEMENTS[kind](reply)
     if len(elements) <= _FEW_ELEMENTS and _FLAT.issuperset(map(type, elements)):
         return ELEMENT_BYTES * (1 + len(elements)) + sum(map(length_hint, elements))
-    return _size_of_nested(ELEMENT_BYTES, [elements])
+    return _size_of_nested(ELEMENT_BYTES, [reply.words[::2], reply.words[1::2]] if kind is Pairs else [elements])
 
 
 def _size_of_nested(size: int, arrays: list[Collection[Any]]) -> int:
@@ -87,7 +87,8 @@ def _size_of_nested(size: int, arrays: list[Collection[Any]]) -> int:
         if size > CLIENT_BYTES_MAX:
             break
         if len(elements) >= _MANY_ELEMENTS and (kinds := set(map(type, elements))) <= _FLAT:
-            size += sum(map(len if kinds == _ONLY_STRINGS else length_hint, elements))  # a scalar's hint is 0
+            if bytes in kinds:
+                size += sum(map(len if kinds == _ONLY_STRINGS else length_hint, elements))  # a scalar's hint is 0
             continue
         joined: list[Any] = []  # one pass over many short arrays is much faster than a pass over each
         for element in elements:
@@ -171,6 +172,9 @@ class Meter:
         self._size += sum(map(len, strings)) + ELEMENT_BYTES * len(strings) + other_bytes
         if self._size > self._bytes_max:
             raise errors.reply_too_large(self._bytes_max)
+
+    def add_bytes(self, size: int) -> None:
+        self.add_strings((), size)
 
     def each(self, strings: Iterable[bytes]) -> Iterator[bytes]:
         """Yields the lazily loaded `strings`, adding each one's size to the reply's before the next is loaded."""

@@ -68,15 +68,13 @@ BULK_HEADERS: Final = [b"$%d\r\n" % length for length in range(4096)]
 ARRAY_HEADERS: Final = tuple(b"*%d\r\n" % length for length in range(1024))
 INTEGERS: Final = tuple(b":%d\r\n" % value for value in range(1024))
 """Precomputed integer replies, indexed by value."""
-_SEPARATORS: Final = [CRLF + header for header in BULK_HEADERS]  # end one element, and begin a bulk string
-_PAIR_SEPARATORS: Final = [CRLF + ARRAY_HEADERS[2] + header for header in BULK_HEADERS]
+_BULK_STARTS: Final = [CRLF + header for header in BULK_HEADERS]
 
 _BATCH_ITEMS: Final = 1000
 _NESTED_BATCH_ITEMS: Final = 50
-_MANY_ITEMS: Final = 16  # from this length on, an array of strings is encoded faster without a Python loop
+_MANY_ITEMS: Final = 16  # from this length on, an array of similar items is encoded faster by columns
 LARGE_ITEMS: Final = 4000
 _STRINGS: Final = {bytes}
-_DOUBLES: Final = {float}
 _NESTED: Final = {list, dict}
 
 
@@ -287,31 +285,63 @@ def _write_items(parts: list[bytes], items: Iterable[Any], protocol: int, short:
 
 
 def _write_array(parts: list[bytes], items: Collection[Any], protocol: int, short: bool) -> None:
-    """Works like `_write_items`, but is much faster for many short strings."""
+    """Works like `_write_items`, but is much faster for many items of the same shape."""
     if len(items) > _BATCH_ITEMS:
         _write_batched(parts, items, protocol, short)
-    elif len(items) >= _MANY_ITEMS and set(map(type, items)) == _STRINGS and (separators := _separators(items)):
-        _write_separated(parts, separators, items)
+    elif len(items) >= _MANY_ITEMS and (columns := _columns([items], protocol, short)):
+        parts.append(_joined(columns))
     else:
         _write_items(parts, items, protocol, short)
 
 
-def _separators(strings: Collection[bytes], by_length: list[bytes] = _SEPARATORS) -> tuple[bytes, ...]:
-    """Returns what precedes each of two or more bulk strings, or nothing if one of them is long."""
+def _columns(table: Iterable[Collection[Any]], protocol: int, short: bool) -> list[Collection[bytes]]:
+    """Encodes a table of at least two rows, given as its columns, without a Python loop over the rows.
+
+    Returns columns of RESP bytes, in which each element's CRLF is at the start of the next element. Returns none unless
+    each column of `table` holds only short strings, only integers, only doubles, or only such arrays of one length.
+    """
+    columns: list[Collection[bytes]] = []
+    for items in table:
+        kind, *other_kinds = set(map(type, items))
+        if other_kinds:
+            return []
+        if kind is float:
+            texts = short_doubles(list(items)) if short else [b"%.17g" % value for value in items]
+            columns += _bulk_starts(texts) if protocol == 2 else [b"\r\n,"] * len(texts), texts
+        elif kind is bytes and (starts := _bulk_starts(items)):
+            columns += starts, items
+        elif kind is int:
+            columns.append([b"\r\n:%d" % value for value in items])
+        elif kind is list and (nested := _array_columns(items, protocol, short)):
+            columns += nested
+        else:
+            return []
+    return columns
+
+
+def _array_columns(arrays: Collection[list[Any]], protocol: int, short: bool) -> list[Collection[bytes]]:
+    length, *other_lengths = set(map(len, arrays))
+    if other_lengths or not (columns := _columns(zip(*arrays, strict=True), protocol, short)):
+        return []
+    return [[b"\r\n*%d" % length] * len(arrays), *columns]
+
+
+def _bulk_starts(strings: Collection[bytes]) -> tuple[bytes, ...]:
+    """Returns what precedes each of the strings, or nothing if one of them is long."""
     try:
-        return itemgetter(*map(len, strings))(by_length)  # type: ignore[no-any-return]
+        return itemgetter(*map(len, strings))(_BULK_STARTS)  # type: ignore[no-any-return]
     except IndexError:
         return ()
 
 
-def _write_separated(parts: list[bytes], *columns: Collection[bytes]) -> None:
-    """Appends the rows of `columns` as one part. The first column holds separators, which begin with CRLF."""
+def _joined(columns: list[Collection[bytes]]) -> bytes:
+    """Joins the result of `_columns` row by row."""
     width = len(columns)
     wire = [CRLF] * (width * len(columns[0]) + 1)
     for at, column in enumerate(columns):
         wire[at:-1:width] = column
     wire[0] = wire[0][len(CRLF) :]
-    parts.append(b"".join(wire))
+    return b"".join(wire)
 
 
 def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int, short: bool) -> None:
@@ -372,23 +402,17 @@ def _write_pairs(parts: list[bytes], value: Pairs, protocol: int, short: bool) -
         _write_each_pair(parts, zip(rest, rest), header, protocol, short)  # noqa: B905 - `strict` is much slower
         return
     for start in range(0, len(words), _BATCH_ITEMS):
-        end = start + _BATCH_ITEMS
-        _write_columns(parts, words[start:end:2], words[start + 1 : end : 2], header, protocol, short)
+        batch = words[start : start + _BATCH_ITEMS]
+        parts.append(_encoded_pairs(batch[::2], batch[1::2], header, protocol, short))
 
 
-def _write_columns(
-    parts: list[bytes], names: list[Any], values: list[Any], header: bytes, protocol: int, short: bool
-) -> None:
-    """Works like `_write_each_pair`, but is much faster for many members with their scores."""
-    are_scores = len(names) >= _MANY_ITEMS and set(map(type, values)) == _DOUBLES and set(map(type, names)) == _STRINGS
-    if are_scores and (separators := _separators(names, _PAIR_SEPARATORS if header else _SEPARATORS)):
-        texts = short_doubles(values) if short else [b"%.17g" % value for value in values]
-        before_texts = _separators(texts) if protocol == 2 else [b"\r\n,"] * len(texts)
-        _write_separated(parts, separators, names, before_texts, texts)
-        return
+def _encoded_pairs(names: Collection[Any], values: Collection[Any], header: bytes, protocol: int, short: bool) -> bytes:
+    """Encodes pairs as `_write_each_pair` does, but by columns if that is faster."""
+    if len(names) >= _MANY_ITEMS and (columns := _columns((names, values), protocol, short)):
+        return _joined([[CRLF + header.rstrip()] * len(names), *columns] if header else columns)
     wire: list[bytes] = []
     _write_each_pair(wire, zip(names, values, strict=True), header, protocol, short)
-    parts.append(b"".join(wire))
+    return b"".join(wire)
 
 
 def _write_pair_map(parts: list[bytes], value: PairMap, protocol: int, short: bool) -> None:
@@ -414,8 +438,10 @@ def _write_dict(parts: list[bytes], value: dict[Any, Any], protocol: int, short:
     parts.append(b"*%d\r\n" % (2 * len(value)) if protocol == 2 else b"%%%d\r\n" % len(value))
     if 2 * len(value) > _BATCH_ITEMS:
         _write_batched(parts, chain.from_iterable(value.items()), protocol, short)
-    else:
+    elif len(value) < 2 * _MANY_ITEMS:
         _write_each_pair(parts, value.items(), b"", protocol, short)
+    else:
+        parts.append(_encoded_pairs(value, value.values(), b"", protocol, short))
 
 
 _WRITERS: Final[dict[type, Callable[[list[bytes], Any, int, bool], None]]] = {
