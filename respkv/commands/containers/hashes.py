@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import chain
-from operator import itemgetter
 
 from respkv import errors
 from respkv.commands.core import longdouble
@@ -140,7 +139,7 @@ def hkeys(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def hvals(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1])
-    return [] if value is None else Meter(db.tunables).collect(map(itemgetter(1), value.items()))
+    return [] if value is None else value.listed_values()
 
 
 @_hash_read("HLEN", arity=2, access="RO", summary="Count the fields of a hash", syntax="key")

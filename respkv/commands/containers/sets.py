@@ -4,24 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import filterfalse, islice, repeat
-from typing import Final
+from itertools import filterfalse, repeat
 
 from respkv import errors
 from respkv.commands.core.args import at_least
 from respkv.commands.core.context import Context
-from respkv.commands.core.members import random_members, scan_members
+from respkv.commands.core.members import common_members, count_common, random_members, scan_members
 from respkv.commands.core.reads import ALL_ITEMS, NAMED_MEMBERS, ONE_MEMBER, Members
 from respkv.commands.core.results import notify_removal, store
 from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SET
-from respkv.keyspace.suspension import CHUNK_ITEMS, CheckedList, map_in_chunks
+from respkv.keyspace.suspension import map_in_chunks
 from respkv.reply import OrderedSet, Reply
 from respkv.reply_limit import Meter
-
-_STEP_MIN: Final = 16  # smaller steps would slow down an intersection with few matches
 
 _set_write = partial(command, flags="write fast", keys=(1, 1, 1), group="set", since="1.0.0")
 _set_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="set", since="1.0.0")
@@ -207,49 +204,43 @@ def _sets(db: Db, keys: Iterable[bytes]) -> list[SetValue | None]:
     return map_in_chunks(partial(db.collection, SetValue), keys, db.suspender.check)
 
 
-def _intersection(db: Db, keys: list[bytes], step: int = CHUNK_ITEMS) -> Iterable[bytes]:
-    """Yields the members of the intersection of the sets at `keys`. It looks up `step` candidates at a time."""
-    keys = list(dict.fromkeys(keys))
-    found = [value for value in _sets(db, keys) if value is not None]
-    if len(found) < len(keys):
-        return
-    smallest, *others = sorted(found, key=len)
-    for data in smallest.by_page():
-        rest = iter(data)
-        while members := list(islice(rest, step)):  # a page grows without bounds until it is written
-            for value in others:
-                members = list(filter(value.__contains__, members))
-            yield from members
-            db.suspender.check()
+def _intersection(db: Db, keys: list[bytes]) -> list[bytes]:
+    """Returns the members of the intersection of the sets at `keys`. Raises RespError at the reply size limit."""
+    found, meter = list[bytes](), Meter(db.tunables)
+    for members in common_members(_sets(db, dict.fromkeys(keys))):
+        meter.add_strings(members)
+        found += members
+    return found
 
 
-def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
+def _union(db: Db, keys: list[bytes]) -> list[bytes]:
     """Returns the members of the union of the sets at `keys`. Raises RespError at the reply size limit."""
-    members, meter = set[bytes](), Meter(db.tunables)
-    for value in _sets(db, dict.fromkeys(keys)):
-        if value is not None:
-            members.update(meter.each(filterfalse(members.__contains__, value.fields())))
-    return CheckedList(members, db.suspender.check)
+    found, meter = dict[bytes, bool](), Meter(db.tunables)
+    for value in filter(None, _sets(db, dict.fromkeys(keys))):
+        for data in value.by_page():
+            meter.add_strings(list(filterfalse(found.__contains__, data)))
+            found |= data
+            db.suspender.check()
+    return list(found)
 
 
-def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
-    """Returns the members of the first set that are in none of the others."""
+def _difference(db: Db, keys: list[bytes]) -> list[bytes]:
+    """Returns the members of the first set that are in none of the others. Raises RespError at the reply size limit."""
     first, *others = _sets(db, [keys[0], *dict.fromkeys(keys[1:])])
-    return CheckedList(() if first is None else first.difference(others), db.suspender.check)
+    return [] if first is None else list(first.difference(others))
 
 
-def _set_reply(db: Db, members: Iterable[bytes]) -> OrderedSet:
+def _set_reply(db: Db, members: list[bytes]) -> OrderedSet:
     """Builds a set reply. As in Redis, a small set of integers is sorted in ascending order."""
-    found = list(Meter(db.tunables).each(members))
-    return OrderedSet(db.encodings.as_intset(found, len(found)) or found)
+    return OrderedSet(db.encodings.as_intset(members, len(members)) or members)
 
 
-def _store(db: Db, args: list[bytes], combine: Callable[[Db, list[bytes]], Iterable[bytes]], event: bytes) -> int:
+def _store(db: Db, args: list[bytes], combine: Callable[[Db, list[bytes]], list[bytes]], event: bytes) -> int:
     """Implements SINTERSTORE, SUNIONSTORE and SDIFFSTORE, and returns the cardinality of the result.
 
     `combine` computes the members from the source keys. `event` is the name of the keyspace notification to emit.
     """
-    return store(db, SetValue, event, args[1], list(Meter(db.tunables).each(combine(db, args[2:]))))
+    return store(db, SetValue, event, args[1], combine(db, args[2:]))
 
 
 _SOURCES = KeySpec(2, -1, 1, ("RO", "access"))
@@ -310,8 +301,7 @@ def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
         if args[position].upper() != b"LIMIT" or position + 1 == len(args):
             raise errors.syntax()
         limit = at_least(0, args[position + 1], "LIMIT can't be negative")
-    step = max(limit, _STEP_MIN) if 0 < limit < CHUNK_ITEMS else CHUNK_ITEMS
-    return sum(1 for _ in islice(_intersection(db, args[2 : 2 + count], step), limit or None))
+    return count_common(_sets(db, dict.fromkeys(args[2 : 2 + count])), limit)
 
 
 @_combination_read("SUNION", arity=-2, reads=ALL_ITEMS, summary="Return the union of sets", complexity=_ALL_COMPLEXITY)

@@ -1,11 +1,11 @@
-"""The scan and random-member logic that hashes, sets and sorted sets share.
+"""The scans, random members and intersections that hashes, sets and sorted sets share.
 
 The members of a hash are its fields.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -17,12 +17,14 @@ from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.db import Db
+from respkv.keyspace.suspension import CHUNK_ITEMS
 from respkv.reply import Pairs, Reply
 from respkv.reply_limit import Meter
 
 REPEATED_MAX: Final = 1 << 20
 """The maximum number of members that SRANDMEMBER, HRANDFIELD or ZRANDMEMBER returns for a negative count."""
 _COUNT: Final = 10
+_STEP_MIN: Final = 16  # smaller steps would slow down an intersection with few matches
 _WITHOUT: Final = {HashValue: b"NOVALUES", SortedSetValue: b"NOSCORES"}
 
 
@@ -105,4 +107,23 @@ def random_members(db: Db, kind: type[Mapping], args: list[bytes], ctx: Context,
     if not with_values:
         return found
     values = map(value.get, found)
-    return Pairs(zip(found, Meter(db.tunables).collect(values) if kind is HashValue else values, strict=True))
+    return Pairs.of_columns(found, Meter(db.tunables).collect(values) if kind is HashValue else list(values))
+
+
+def common_members(values: Sequence[Mapping | None], step: int = CHUNK_ITEMS) -> Iterable[list[bytes]]:
+    """The members that all `values` have, in lists of at most `step`. None stands for a missing key."""
+    found = [value for value in values if value is not None]
+    if len(found) < len(values):
+        return ()
+    smallest, *others = sorted({value.key: value for value in found}.values(), key=len)
+    return smallest.intersection(others, step)
+
+
+def count_common(values: Sequence[Mapping | None], limit: int) -> int:
+    """Implements SINTERCARD and ZINTERCARD. A `limit` of 0 means no limit."""
+    count = 0
+    for members in common_members(values, max(limit, _STEP_MIN) if 0 < limit < CHUNK_ITEMS else CHUNK_ITEMS):
+        count += len(members)
+        if 0 < limit <= count:
+            return limit
+    return count

@@ -199,9 +199,10 @@ def _zrange(db: Db, args: list[bytes], by: bytes | None, reverse: bool | None) -
     options = (_cached_options if len(words) <= _CACHED_WORDS_MAX else _Options)(words, by, reverse)
     value, start, end = _select(db, args[1], args[2], args[3], options)
     step = -1 if options.reverse else 1
-    if options.with_scores:
-        return Pairs([] if value is None else value.slice(start, end, Meter(db.tunables))[::step])
-    return [] if value is None else value.names(start, end, Meter(db.tunables))[::step]
+    if not options.with_scores:
+        return [] if value is None else value.names(start, end, Meter(db.tunables))[::step]
+    members, scores = ([], []) if value is None else value.columns(start, end, Meter(db.tunables))
+    return Pairs.of_columns(members[::step], scores[::step])
 
 
 _SORT_BY: Final = "[sortby: BYSCORE | BYLEX]"

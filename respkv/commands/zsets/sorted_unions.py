@@ -5,21 +5,24 @@ A `Source` is the value at one input key: a sorted set, or a plain set, whose me
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from itertools import islice
+from itertools import filterfalse, islice
 from math import isnan
+from operator import add
 from typing import Final, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.args import at_least, double, integer
 from respkv.commands.core.context import Context
+from respkv.commands.core.members import count_common
 from respkv.commands.core.reads import ALL_ITEMS
 from respkv.commands.core.results import store
 from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
+from respkv.keyspace.suspension import in_chunks
 from respkv.reply import Pairs, Reply, RespError
 from respkv.reply_limit import Meter
 
@@ -27,20 +30,12 @@ Source = SetValue | SortedSetValue
 Aggregate = Callable[[float, float], float]
 Scores = dict[bytes, float]
 
-_SOURCES_UNCHECKED: Final = 16
-"""With more input sets than this, looking up one member in all of them is slow. An intersection then checks before
-each member whether it has run long enough that it must yield to the event loop."""
+_AGGREGATES: Final[dict[bytes, Aggregate]] = {b"SUM": add, b"MIN": min, b"MAX": max, b"COUNT": add}
 
 
-def _number(value: float) -> float:
-    return 0.0 if isnan(value) else value
-
-
-def _sum(one: float, other: float) -> float:
-    return _number(one + other)
-
-
-_AGGREGATES: Final[dict[bytes, Aggregate]] = {b"SUM": _sum, b"MIN": min, b"MAX": max, b"COUNT": _sum}
+def _numbers(scores: Iterable[float]) -> list[float]:
+    """Replaces each NaN with 0."""
+    return [0.0 if isnan(score) else score for score in scores]
 
 
 class _Operands(NamedTuple):
@@ -56,13 +51,13 @@ class _Operands(NamedTuple):
     counts: bool
     with_scores: bool
 
-    def weighted(self, score: float, weight: float) -> float:
-        """Returns `score` times `weight`, or just `weight` for AGGREGATE COUNT.
+    def weighted(self, members: list[bytes], scores: Scores, weight: float) -> list[float]:
+        """Returns the score of each member times `weight`, or just `weight` for AGGREGATE COUNT.
 
         Infinity times zero is NaN. ZUNION replaces that NaN with 0 for every source, but ZINTER only for the source
         with the fewest members.
         """
-        return weight if self.counts else score * weight
+        return [weight] * len(members) if self.counts else [scores[member] * weight for member in members]
 
 
 def _sources(db: Db, args: Sequence[bytes], at: int, name: str) -> tuple[list[Source | None], Sequence[bytes]]:
@@ -130,13 +125,12 @@ def _present(operands: _Operands) -> list[tuple[Source, float]]:
 def _union(db: Db, operands: _Operands) -> Scores:
     found, meter = Scores(), Meter(db.tunables)
     for source, weight in _present(operands):
-        db.suspender.check()
-        for member, score in source.items():
-            own = _number(operands.weighted(score, weight))
-            if member in found:
-                found[member] = operands.aggregate(found[member], own)
-            else:
-                found[meter.add(member)] = own
+        for scores in source.by_page():
+            for members in in_chunks(scores, db.suspender.check):
+                meter.add_bytes(sum(map(len, filterfalse(found.__contains__, members))))
+                for member, own in zip(members, _numbers(operands.weighted(members, scores, weight)), strict=True):
+                    total = operands.aggregate(found[member], own) if member in found else own
+                    found[member] = 0.0 if isnan(total) else total
     return found
 
 
@@ -145,17 +139,21 @@ def _intersection(db: Db, operands: _Operands) -> Scores:
     if len(present) < len(operands.sources):
         return found
     (first, first_weight), *others = present
-    for member, first_score in first.items():
-        total = _number(operands.weighted(first_score, first_weight))
-        if len(others) > _SOURCES_UNCHECKED:
-            db.suspender.check()
-        for source, weight in others:
-            score = source.get(member)
-            if score is None:
-                break
-            total = operands.aggregate(total, operands.weighted(score, weight))
-        else:
-            found[meter.add(member)] = total
+    for first_scores in first.by_page():
+        for members in in_chunks(first_scores, db.suspender.check):
+            totals = dict(zip(members, _numbers(operands.weighted(members, first_scores, first_weight)), strict=True))
+            for source, weight in others:
+                scores = source.look_up(totals)
+                shared = list(filter(scores.__contains__, totals))
+                combined = map(
+                    operands.aggregate, map(totals.__getitem__, shared), operands.weighted(shared, scores, weight)
+                )
+                totals = dict(zip(shared, _numbers(combined), strict=True))
+                db.suspender.check()
+                if not totals:
+                    break
+            meter.add_bytes(sum(map(len, totals)))
+            found |= totals
     return found
 
 
@@ -167,8 +165,9 @@ def _difference(operands: _Operands) -> Scores:
 
 
 def _reply(operands: _Operands, found: Scores) -> Reply:
-    ordered = sorted(found.items(), key=lambda item: (item[1], item[0]))
-    return Pairs(ordered) if operands.with_scores else [member for member, _ in ordered]
+    members = sorted(found)
+    members.sort(key=found.__getitem__)  # two sorts by simple keys are faster than one by pairs
+    return Pairs.of_columns(members, list(map(found.get, members))) if operands.with_scores else members
 
 
 _WEIGHTS_SYNTAX: Final = "[WEIGHTS weight:integer...] [AGGREGATE (aggregate: SUM | MIN | MAX | COUNT@8.8.0)]"
@@ -247,12 +246,7 @@ def zintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
         if words[at].upper() != b"LIMIT" or at + 1 == len(words):
             raise errors.syntax()
         limit = at_least(0, words[at + 1], "LIMIT can't be negative")
-    present = [source for source in sources if source is not None]
-    if len(present) < len(sources):
-        return 0
-    first, *others = sorted({source.key: source for source in present}.values(), key=len)
-    common = (1 for member in first.fields() if all(member in source for source in others))
-    return sum(islice(common, limit or None))
+    return count_common(sources, limit)
 
 
 @_combination_read(

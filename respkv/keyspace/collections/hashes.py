@@ -75,6 +75,14 @@ class HashValue(Mapping):
             items.update(page.data)
         return items
 
+    def listed_values(self) -> list[bytes]:
+        """All values, for a reply. Raises RespError at the reply size limit."""
+        values, meter = list[bytes](), Meter(self._db.tunables)
+        for data in self.by_page():
+            meter.add_strings(data.values())
+            values += data.values()
+        return values
+
     def expire_at_ms(self, field: bytes) -> int:
         """When `field` expires; 0 if it has no expiry."""
         page = self._page(field)

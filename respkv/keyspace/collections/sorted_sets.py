@@ -6,6 +6,7 @@ member, and tree 1 by score. A `meter` argument enforces the reply size limit.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -99,6 +100,14 @@ class SortedSetValue(Mapping):
         before: int = ranks.rank_of(order)
         return before + sum([node.before(at) for node, at in path])
 
+    def ranks_between(self, low: float, high: float) -> range:
+        """The ranks of the members whose score is at least `low` and less than `high`."""
+        root: Any = self.root
+        path, ranks = self._descend(1, (low, b"")) if type(root) is Root else ([], self._ranked(root))
+        before, scores = sum([node.before(at) for node, at in path]), ranks.scores
+        start, end = bisect_left(scores, low), bisect_left(scores, high)
+        return range(before + start, before + end if end < len(scores) else self.position((high, b"")))
+
     def listed_fields(self) -> Iterable[bytes]:
         """All members from the highest score down, as ZRANDMEMBER lists a whole sorted set in Redis."""
         return self.names(0, len(self), Meter(self._db.tunables))[::-1]
@@ -111,10 +120,15 @@ class SortedSetValue(Mapping):
     def slice(self, start: int, stop: int, meter: Meter | None = None) -> list[tuple[bytes, float]]:
         """The members with ranks `[start:stop]`, with their scores. `meter` checks the members of a large sorted set
         against the reply size limit as they are loaded."""
-        found: list[tuple[bytes, float]] = []
+        return list(zip(*self.columns(start, stop, meter)))  # noqa: B905 - `strict` makes the call much slower
+
+    def columns(self, start: int, stop: int, meter: Meter | None = None) -> tuple[list[bytes], list[float]]:
+        """Like `slice`, but returns the members and the scores apart, which is faster for many."""
+        members, scores = [], []
         for ranks, first, end in self._ranks(start, stop, meter):
-            found += zip(ranks.members[first:end], ranks.scores[first:end])  # noqa: B905 - `strict` makes the call much slower
-        return found
+            members += ranks.members[first:end]
+            scores += ranks.scores[first:end].tolist()
+        return members, scores
 
     def names(self, start: int, stop: int, meter: Meter | None = None) -> list[bytes]:
         """The members with ranks `[start:stop]`, without their scores."""

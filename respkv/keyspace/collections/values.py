@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, compress, filterfalse
+from itertools import chain, compress, filterfalse, islice
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from respkv.fileio.checksum import crc32
@@ -19,7 +20,7 @@ from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.collections.pages import Bound, Page
 from respkv.keyspace.collections.tree import Path, Root, TreeNode, count_items
-from respkv.keyspace.suspension import Check, in_chunks
+from respkv.keyspace.suspension import CHUNK_ITEMS, Check, in_chunks
 from respkv.keyspace.values import TREE_FLAG
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch
@@ -27,7 +28,7 @@ from respkv.tunables import Tunables
 
 LOOKUPS_PER_CHECK: Final = 16
 """The number of tree lookups between two checks for whether to suspend a slow command. A check reads the clock."""
-_LOOKUP_COST: Final = 8  # looking up a field in a large collection costs as much as iterating over this many
+_LOOKUP_COST: Final = 4  # looking up a field in a large collection costs as much as iterating over this many
 
 Selection = Callable[[list[Any]], list[Any]]
 """Reduces some (field, value) pairs of a scan to what the reply needs of them."""
@@ -278,6 +279,47 @@ class Mapping(Collection):
         root: Any = self.root
         return (page.data for page, _ in self._pages(root, 0)) if type(root) is Root else (root.data,)
 
+    def look_up(self, fields: Iterable[bytes]) -> dict[bytes, Any]:
+        """A dict that includes those of `fields` that exist, and their values. The caller must not modify it.
+
+        It visits each page once. The fields of one page of another collection are in few pages of this one.
+        """
+        root: Any = self.root
+        found: dict[bytes, Any] = {} if type(root) is Root else root.data
+        if type(root) is Root and (fields := list(fields)):
+            self._look_up_below(root, root.tops[0], fields, found)
+        return found
+
+    def _look_up_below(self, root: Root, node: TreeNode, fields: list[bytes], found: dict[bytes, Any]) -> None:
+        bounds, checksums = node.bounds, list(map(crc32, fields))
+        first, last = bisect_right(bounds, min(checksums), 1), bisect_right(bounds, max(checksums), 1)
+        by_child: dict[int, list[bytes]] = defaultdict(list)
+        if first == last or (first + 1 == last and not node.height):  # trying both pages is faster than choosing one
+            by_child = {first: fields, last: fields}
+        else:
+            for field, checksum in zip(fields, checksums, strict=True):
+                by_child[bisect_right(bounds, checksum, first, last)].append(field)
+        for following, wanted in by_child.items():
+            child: Any = self._db.pages.child(root, 0, node, following - 1)
+            if node.height:
+                self._look_up_below(root, child, wanted, found)
+                continue
+            data = child.data
+            for field in filter(data.__contains__, wanted):
+                found[field] = data[field]
+
+    def intersection(self, others: list[Mapping], step: int = CHUNK_ITEMS) -> Iterator[list[bytes]]:
+        """Yields lists of the fields that are also in all `others`. It looks up `step` fields at a time."""
+        for data in self.by_page():
+            rest = iter(data)
+            while fields := list(islice(rest, step)):  # a page grows without bounds until it is written
+                for other in others:
+                    fields = list(filter(other.look_up(fields).__contains__, fields))
+                    self._db.pages.check()
+                    if not fields:
+                        break
+                yield fields
+
     def difference(self, others: Iterable[Mapping | None]) -> dict[bytes, Any]:
         """The items whose fields are in none of `others`. Raises RespError at the reply size limit."""
         large: list[Mapping] = []
@@ -288,7 +330,7 @@ class Mapping(Collection):
         meter = Meter(self._db.tunables)
         for data in self.by_page():
             for other in large:  # page by page, because little may remain
-                data = {field: data[field] for field in filterfalse(other.__contains__, data)}
+                data = {field: data[field] for field in filterfalse(other.look_up(data).__contains__, data)}
             meter.add_strings(data)
             found.update(data)
         for other in small:
