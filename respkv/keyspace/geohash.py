@@ -8,7 +8,10 @@ stored as the score of a sorted set member.
 
 from __future__ import annotations
 
-from math import asin, atan2, cos, fabs, hypot, isinf, isqrt, pi, sin, sqrt
+import struct
+from binascii import unhexlify
+from collections.abc import Iterable
+from math import asin, atan2, cos, fabs, floor, hypot, isinf, isqrt, pi, sin, sqrt
 from typing import Any, Final, NamedTuple, Protocol
 
 LONGITUDE_MAX: Final = 180.0
@@ -18,17 +21,19 @@ _HALF_EQUATOR_M: Final = 20037726.37
 _RADIAN: Final = pi / 180.0
 _LEVELS: Final = 26
 _WORD: Final = (1 << 64) - 1
+_SIZE: Final = 1 << _LEVELS  # the number of columns, and of rows, in the finest grid
 _ALPHABET: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
-# The shifts and masks that interleave bits, for two 64-bit words at once: latitude in the low word, longitude in the
-# high word.
-_SPREAD: Final = tuple(
-    (shift, mask | mask << 64)
-    for shift, mask in (
-        (0, 0x00000000FFFFFFFF), (16, 0x0000FFFF0000FFFF), (8, 0x00FF00FF00FF00FF), (4, 0x0F0F0F0F0F0F0F0F),
-        (2, 0x3333333333333333), (1, 0x5555555555555555),
-    )
-)  # fmt: skip
-_GATHER: Final = tuple((_SPREAD[at][0], _SPREAD[at - 1][1]) for at in range(5, 0, -1))
+_LETTER_PAIRS: Final = [first + second for first in _ALPHABET for second in _ALPHABET]
+_SPREAD: Final = [int(f"{number:b}", 4) for number in range(512)]
+# For each byte of a geohash, its four bits of the column, and of the row, as a hexadecimal digit.
+_COLUMN_DIGITS: Final = b"".join(b"%x" % int(f"{byte:08b}"[::2], 2) for byte in range(256))
+_ROW_DIGITS: Final = b"".join(b"%x" % int(f"{byte:08b}"[1::2], 2) for byte in range(256))
+
+Degrees = tuple[float, float]
+"""A longitude and a latitude. Searches use it for members, because a plain tuple is much cheaper than a `Point`."""
+Window = tuple[int, int, int, int]
+"""A rectangle in the finest grid: its western column, southern row, eastern column and northern row."""
+_WHOLE_MAP: Final = 0, 0, _SIZE << 2, _SIZE << 2  # a point on the map's edge is in a cell beyond it
 
 
 class Point(NamedTuple):
@@ -45,7 +50,7 @@ class Shape(Protocol):
     def reach(self) -> tuple[float, float, float]:
         """The maximum distance in metres from the centre to the shape's edge: east-west, north-south and overall."""
 
-    def distance(self, center: Point, point: Point) -> float | None:
+    def distance(self, center: Degrees, point: Degrees) -> float | None:
         """Returns the distance from `center` to `point`, or None if the point is outside the shape."""
 
     def widened(self, margin: float) -> Shape:
@@ -59,7 +64,7 @@ class Circle(NamedTuple):
     def reach(self) -> tuple[float, float, float]:
         return self.radius, self.radius, self.radius
 
-    def distance(self, center: Point, point: Point) -> float | None:
+    def distance(self, center: Degrees, point: Degrees) -> float | None:
         found = distance(center, point)
         return found if found <= self.radius else None
 
@@ -75,10 +80,13 @@ class Box(NamedTuple):
     def reach(self) -> tuple[float, float, float]:
         return self.width / 2, self.height / 2, hypot(self.width / 2, self.height / 2)
 
-    def distance(self, center: Point, point: Point) -> float | None:
-        if _north(center, point) > self.height / 2:
+    def distance(self, center: Degrees, point: Degrees) -> float | None:
+        longitude, latitude = point
+        if _north(center[1], latitude) > self.height / 2:
             return None
-        if distance(point, Point(center.longitude, point.latitude)) > self.width / 2:
+        # The way along the parallel is never shorter than the great circle, and cheaper to compute.
+        along = fabs(longitude - center[0]) * cos(latitude * _RADIAN) * (EARTH_RADIUS_M * _RADIAN)
+        if along + 1 > self.width / 2 and distance(point, (center[0], latitude)) > self.width / 2:
             return None
         return distance(center, point)
 
@@ -103,64 +111,66 @@ class Polygon(NamedTuple):
     @property
     def reach(self) -> tuple[float, float, float]:
         center = self.center
-        east = max(_north(Point(0, center.longitude), Point(0, each.longitude)) for each in self.corners)
-        north = max(_north(center, each) for each in self.corners)
+        east = max(_north(center.longitude, each.longitude) for each in self.corners)
+        north = max(_north(center.latitude, each.latitude) for each in self.corners)
         return east, north, hypot(east, north)
 
-    def distance(self, center: Point, point: Point) -> float | None:
+    def distance(self, center: Degrees, point: Degrees) -> float | None:
         return distance(center, point) if self._contains(point) else None
 
     def widened(self, margin: float) -> Shape:
         east, north, _ = self.reach
         return Circle(east + north + margin)
 
-    def _contains(self, point: Point) -> bool:
+    def _contains(self, point: Degrees) -> bool:
         """Whether the polygon contains `point`: a ray to the east crosses an odd number of sides."""
-        inside = False
+        inside, (longitude, latitude) = False, point
         for one, other in zip(self.corners, (self.corners[-1], *self.corners), strict=False):
-            if (one.latitude > point.latitude) != (other.latitude > point.latitude):
-                up = (point.latitude - one.latitude) / (other.latitude - one.latitude)
-                if point.longitude < one.longitude + up * (other.longitude - one.longitude):
+            if (one.latitude > latitude) != (other.latitude > latitude):
+                up = (latitude - one.latitude) / (other.latitude - one.latitude)
+                if longitude < one.longitude + up * (other.longitude - one.longitude):
                     inside = not inside
         return inside
 
 
-def _north(one: Point, other: Point) -> float:
-    return EARTH_RADIUS_M * fabs(other.latitude * _RADIAN - one.latitude * _RADIAN)
+def _north(latitude: float, other_latitude: float) -> float:
+    return EARTH_RADIUS_M * fabs(other_latitude * _RADIAN - latitude * _RADIAN)
 
 
-def distance(one: Point, other: Point) -> float:
+def distance(one: Degrees, other: Degrees) -> float:
     """Returns the great-circle distance in metres, by the haversine formula."""
-    east = sin((other.longitude * _RADIAN - one.longitude * _RADIAN) / 2)
+    east = sin((other[0] * _RADIAN - one[0] * _RADIAN) * 0.5)
     if east == 0.0:
-        return _north(one, other)
-    latitude, other_latitude = one.latitude * _RADIAN, other.latitude * _RADIAN
-    north = sin((other_latitude - latitude) / 2)
+        return _north(one[1], other[1])
+    latitude, other_latitude = one[1] * _RADIAN, other[1] * _RADIAN
+    north = sin((other_latitude - latitude) * 0.5)
     return 2.0 * EARTH_RADIUS_M * asin(sqrt(north * north + cos(latitude) * cos(other_latitude) * east * east))
 
 
 # --- encoding ---
 
 
+def _spread(number: int) -> int:
+    """Inserts a zero bit before each bit of `number`, which has at most 27."""
+    return _SPREAD[number & 511] | _SPREAD[number >> 9 & 511] << 18 | _SPREAD[number >> 18] << 36
+
+
 def _interleave(column: int, row: int) -> int:
-    both = row | column << 64
-    for shift, mask in _SPREAD:
-        both = (both | both << shift) & mask
-    return (both | both >> 63) & _WORD
+    return _spread(column) << 1 | _spread(row)
 
 
-def _deinterleave(number: int) -> tuple[int, int]:
-    """Splits a geohash into its column and row. This is the inverse of `_interleave`."""
-    both = (number | number >> 1 << 64) & _SPREAD[-1][1]
-    for shift, mask in _GATHER:
-        both = (both | both >> shift) & mask
-    return both >> 64, both & _WORD
+def cells_of(scores: Iterable[float]) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Returns the columns and the rows that `scores`, from 0 up to 2**64, encode. It inverts `_interleave`."""
+    numbers = list(map(floor, scores))
+    data, halves = struct.pack(f">{len(numbers)}Q", *numbers), f">{len(numbers)}L"
+    columns = struct.unpack(halves, unhexlify(data.translate(_COLUMN_DIGITS)))
+    return columns, struct.unpack(halves, unhexlify(data.translate(_ROW_DIGITS)))
 
 
-def _cell(point: Point, levels: int, latitude_max: float = LATITUDE_MAX) -> tuple[int, int]:
+def _cell(point: Degrees, levels: int, latitude_max: float = LATITUDE_MAX) -> tuple[int, int]:
     """Returns the column (from the west) and row (from the south) of `point` in a grid of 2**levels by 2**levels."""
-    east = (point.longitude + LONGITUDE_MAX) / (2 * LONGITUDE_MAX)
-    north = (point.latitude + latitude_max) / (2 * latitude_max)
+    east = (point[0] + LONGITUDE_MAX) / (2 * LONGITUDE_MAX)
+    north = (point[1] + latitude_max) / (2 * latitude_max)
     return int(east * (1 << levels)), int(north * (1 << levels))
 
 
@@ -169,33 +179,45 @@ def _border(number: int, levels: int, end: float) -> float:
     return -end + number / (1 << levels) * (2 * end)
 
 
-def cell_of(point: Point) -> tuple[int, int]:
+def cell_of(point: Degrees) -> tuple[int, int]:
     """Returns the column and row of `point` in the finest grid."""
     return _cell(point, _LEVELS)
 
 
 def middle(number: Any, end: float) -> Any:
     """Returns the coordinate of the middle of a column or row of the finest grid. It takes a number or an array."""
-    return (_border(number, _LEVELS, end) + _border(number + 1, _LEVELS, end)) / 2
+    step = end * (2 / _SIZE)  # rounds as `_border` does
+    return ((number * step - end) + ((number + 1) * step - end)) * 0.5
 
 
-def score_of(point: Point) -> int:
+def score_of(point: Degrees) -> int:
     return _interleave(*_cell(point, _LEVELS))
 
 
+def point_at(column: int, row: int) -> Degrees:
+    """Returns the centre of a cell of the finest grid. A cell beyond the map counts as on its edge."""
+    return (
+        middle(column, LONGITUDE_MAX) if column < _SIZE else LONGITUDE_MAX,
+        middle(row, LATITUDE_MAX) if row < _SIZE else LATITUDE_MAX,
+    )
+
+
+def points_of(scores: Iterable[float]) -> list[Degrees]:
+    """Returns the centre of the cell that each score encodes. Every score decodes to some point."""
+    return list(map(point_at, *cells_of([0 if isinf(score) else int(score) & _WORD for score in scores])))
+
+
 def point_of(score: float) -> Point:
-    """Returns the centre of the cell that `score` encodes. Every score decodes to some point."""
-    column, row = _deinterleave(0 if isinf(score) else int(score) & _WORD)
-    return Point(min(middle(column, LONGITUDE_MAX), LONGITUDE_MAX), min(middle(row, LATITUDE_MAX), LATITUDE_MAX))
+    return Point(*points_of((score,))[0])
 
 
-def text_of(score: float) -> str:
-    """Converts `score` to a standard geohash string, whose latitudes extend to 90 degrees instead of 85.05.
+def text_of(point: Degrees) -> str:
+    """Returns the standard geohash string of `point`, whose latitudes extend to 90 degrees instead of 85.05.
 
     As in Redis, the last of its 11 characters is always 0, because a score has too few bits for it.
     """
-    number = _interleave(*_cell(point_of(score), _LEVELS, 90.0))
-    return "".join(_ALPHABET[number >> shift & 31] for shift in range(47, 0, -5)) + "0"
+    number = _interleave(*_cell(point, _LEVELS, 90.0))
+    return "".join([_LETTER_PAIRS[number >> shift & 1023] for shift in (42, 32, 22, 12, 2)]) + "0"
 
 
 # --- searches ---
@@ -236,18 +258,27 @@ def ranges(center: Point, shape: Shape) -> list[tuple[int, int]]:
     return [(number << shift, number + 1 << shift) for number in found]
 
 
-def narrowed(score_ranges: list[tuple[int, int]], center: Point, radius: float) -> list[tuple[int, int]]:
-    """Returns parts of `score_ranges`, in the same order, that keep all their points within `radius` metres of
-    `center`. It uses up to 16 cells, and leaves the ranges whole at the edges of the map."""
-    height = (radius + 1) / EARTH_RADIUS_M / _RADIAN  # the extra metre covers rounding errors
-    farthest = abs(center.latitude) + height
-    if farthest >= LATITUDE_MAX or abs(center.longitude) + (width := height / cos(farthest * _RADIAN)) >= LONGITUDE_MAX:
-        return score_ranges
-    west, south = cell_of(Point(center.longitude - width, center.latitude - height))
-    east, north = cell_of(Point(center.longitude + width, center.latitude + height))
-    shift = (max(east - west, north - south) // 3).bit_length()
-    columns, rows = range(west >> shift, (east >> shift) + 1), range(south >> shift, (north >> shift) + 1)
-    starts = {_interleave(column, row) << 2 * shift for column in columns for row in rows}
+def window_of(center: Point, shape: Shape) -> Window:
+    """Returns a window that contains every point of `shape`. It is the whole map if the shape reaches an edge."""
+    reach_east, reach_north, _ = shape.reach
+    height = (reach_north + 1) / EARTH_RADIUS_M / _RADIAN  # the extra metre covers rounding errors
+    farthest, half_angle = abs(center.latitude) + height, (reach_east + 1) / EARTH_RADIUS_M / 2
+    if farthest >= LATITUDE_MAX or (sine := half_angle / cos(farthest * _RADIAN)) >= 1:
+        return _WHOLE_MAP
+    if abs(center.longitude) + (width := 2 * asin(sine) / _RADIAN) >= LONGITUDE_MAX:
+        return _WHOLE_MAP
+    south_west = cell_of((center.longitude - width, center.latitude - height))
+    return south_west + cell_of((center.longitude + width, center.latitude + height))
+
+
+def narrowed(score_ranges: list[tuple[int, int]], window: Window, cells_across: int) -> list[tuple[int, int]]:
+    """Returns parts of `score_ranges`, in the same order, that keep all their points in `window`. It covers the window
+    with a square of at most `cells_across` cells on each side."""
+    west, south, east, north = window
+    shift = (max(east - west, north - south) // (cells_across - 1)).bit_length()
+    columns = [_spread(column) << 1 for column in range(west >> shift, (east >> shift) + 1)]
+    rows = [_spread(row) for row in range(south >> shift, (north >> shift) + 1)]
+    starts = {(column | row) << 2 * shift for column in columns for row in rows}
     stops = {start + (1 << 2 * shift) for start in starts}
     joined = list(zip(sorted(starts - stops), sorted(stops - starts), strict=True))
     return [

@@ -1,16 +1,12 @@
-"""The geospatial commands, which store positions in sorted sets with their geohash as the score.
-
-A search reads only the members of up to nine geohash cells around its centre, regardless of the size of the set.
-With COUNT, it reads only the parts of those cells that may hold the nearest members, or the farthest for DESC.
-"""
+"""The geospatial commands, which store positions in sorted sets with their geohash as the score."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from heapq import heappop, heappush
-from itertools import chain, islice, pairwise
-from typing import Any, Final, NamedTuple
+from itertools import islice
+from operator import itemgetter
+from typing import Final
 
 from respkv import errors
 from respkv.commands.core.args import double, integer, integer_or_error
@@ -18,12 +14,13 @@ from respkv.commands.core.context import Context
 from respkv.commands.core.reads import NAMED_MEMBERS
 from respkv.commands.core.results import store
 from respkv.commands.core.table import KeySpec, command
+from respkv.commands.zsets.geo_areas import Area, Match
 from respkv.commands.zsets.sorted_sets import zadd
 from respkv.keyspace import geohash
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
-from respkv.keyspace.geohash import LATITUDE_MAX, LONGITUDE_MAX, Box, Circle, Point, Polygon, Shape
-from respkv.keyspace.suspension import checked
+from respkv.keyspace.geohash import LATITUDE_MAX, LONGITUDE_MAX, Box, Circle, Degrees, Point, Polygon, Shape
+from respkv.keyspace.suspension import CHUNK_ITEMS, checked
 from respkv.reply import NULL_ARRAY, Decimal, Reply, RespError
 from respkv.reply_limit import Meter
 from respkv.version import version_number
@@ -31,10 +28,6 @@ from respkv.version import version_number
 _METRES: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _METRES_MAX: Final = 1e9  # exceeds any distance on Earth
 _DOUBLE_COORDINATES_SINCE: Final = 0x08_00_00  # earlier versions print 17 decimal places
-_BATCH_MEMBERS: Final = 1000
-_DENSE_MEMBERS: Final = 32  # in the centre cell; fewer take less time to read than to exclude
-_FEW_MEMBERS: Final = 128  # reading this many takes about as long as a best-first search
-_STEP_MEMBERS_MIN: Final = 16  # reading this many members takes about as long as dividing their cell
 
 _geo_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo")
 
@@ -91,14 +84,14 @@ def _polygon(words: Sequence[bytes]) -> tuple[Polygon, int]:
 
 
 def _distance_text(length: float) -> bytes:
-    whole, rest = divmod(round(length * 10_000), 10_000)
-    return b"%d.%04d" % (whole, rest)
+    return b"%d.%04d" % divmod(round(length * 10_000), 10_000)
 
 
-def _coordinates(point: Point, ctx: Context) -> list[Reply]:
+def _coordinates_reply(ctx: Context) -> Callable[[Degrees], Reply]:
+    """Returns the function that converts a position to its reply."""
     if version_number(ctx.redis_version()) >= _DOUBLE_COORDINATES_SINCE:
-        return list(point)
-    return [Decimal((b"%.17f" % degrees).rstrip(b"0").rstrip(b".")) for degrees in point]
+        return list
+    return lambda point: [Decimal((b"%.17f" % degrees).rstrip(b"0").rstrip(b".")) for degrees in point]
 
 
 # --- members and their positions ---
@@ -131,9 +124,12 @@ def geoadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return zadd(db, checked([b"ZADD", args[1], *options, *scored], db.suspender.check), ctx)
 
 
-def _scores(db: Db, key: bytes, members: Sequence[bytes]) -> list[float | None]:
+def _points(db: Db, key: bytes, members: Sequence[bytes]) -> list[Degrees | None]:
+    """Returns the position of each member, or None if it is missing."""
     value = db.collection(SortedSetValue, key)
-    return [None] * len(members) if value is None else list(map(value.get, members))
+    scores = [None] * len(members) if value is None else list(map(value.get, members))
+    points = geohash.points_of([score or 0.0 for score in scores])
+    return [None if score is None else point for score, point in zip(scores, points, strict=True)]
 
 
 @_geo_read(
@@ -146,8 +142,8 @@ def _scores(db: Db, key: bytes, members: Sequence[bytes]) -> list[float | None]:
     syntax="key member...",
 )
 def geopos(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    scores = _scores(db, args[1], args[2:])
-    return [NULL_ARRAY if score is None else _coordinates(geohash.point_of(score), ctx) for score in scores]
+    reply = _coordinates_reply(ctx)
+    return [NULL_ARRAY if point is None else reply(point) for point in _points(db, args[1], args[2:])]
 
 
 @_geo_read(
@@ -160,7 +156,7 @@ def geopos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key member...",
 )
 def geohash_(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return [None if score is None else geohash.text_of(score).encode() for score in _scores(db, args[1], args[2:])]
+    return [None if point is None else geohash.text_of(point).encode() for point in _points(db, args[1], args[2:])]
 
 
 _UNITS: Final = "unit: M | KM | FT | MI"
@@ -178,20 +174,13 @@ def geodist(db: Db, args: list[bytes], ctx: Context) -> Reply:
     metres = _unit(args[4]) if len(args) == 5 else 1.0
     if len(args) > 5:
         raise errors.syntax()
-    one, other = _scores(db, args[1], args[2:4])
+    one, other = _points(db, args[1], args[2:4])
     if one is None or other is None:
         return None
-    return _distance_text(geohash.distance(geohash.point_of(one), geohash.point_of(other)) / metres)
+    return _distance_text(geohash.distance(one, other) / metres)
 
 
 # --- searches ---
-
-
-class _Found(NamedTuple):
-    distance: float
-    member: bytes
-    score: float
-    point: Point
 
 
 class _Search:
@@ -251,7 +240,7 @@ class _Search:
         if self.target is not None and self.with_options:
             raise errors.generic(f"{storing} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
-    def found(self) -> list[_Found]:
+    def found(self) -> list[Match]:
         """Returns the matching members in the requested order. Raises RespError at the reply size limit."""
         if self.takes_any and not self.count:
             raise errors.generic("the ANY argument requires COUNT argument")
@@ -260,21 +249,16 @@ class _Search:
             return []
         assert center is not None
         assert shape is not None
-        ranges, descends = geohash.ranges(center, shape), self.order == b"DESC"
+        area, descends = Area(value, center, shape), self.order == b"DESC"
         selects = bool(self.count) and not self.takes_any
-        if selects and not descends and (spans := _few_nearest(value, ranges, center, shape, self.count)):
-            matches = iter(sorted(_matches(value, spans, center, shape), key=lambda each: each.distance))
-        elif selects:
-            step = min(max(_STEP_MEMBERS_MIN, self.count // 4), _BATCH_MEMBERS)
-            matches = _by_distance(value, ranges, center, shape, step, descends=descends)
-        else:
-            matches = _in_redis_order(value, ranges, center, shape)
-        found, meter = list[_Found](), Meter(self._tunables)
-        for each in islice(matches, self.count or None):
-            meter.add(each.member)
-            found.append(each)
+        matches = area.by_distance(self.count, descends=descends) if selects else area.in_redis_order()
+        found, meter = list[Match](), Meter(self._tunables)
+        rest = islice(matches, self.count or None)
+        while batch := list(islice(rest, CHUNK_ITEMS)):
+            meter.add_bytes(sum(map(len, map(itemgetter(1), batch))))
+            found += batch
         if self.order and not selects:
-            found.sort(key=lambda each: each.distance, reverse=descends)
+            found.sort(key=itemgetter(0), reverse=descends)
         return found
 
     def execute(self, db: Db, ctx: Context, event: bytes) -> Reply:
@@ -285,103 +269,19 @@ class _Search:
         found = self.found()
         if self.target is not None:
             metres = self.metres if self.stores_distance else 0
-            scores = {each.member: each.distance / metres if metres else each.score for each in found}
-            return store(db, SortedSetValue, event, self.target, scores)
-        return [self._member_reply(each, ctx) if self.with_options else each.member for each in found]
-
-    def _member_reply(self, found: _Found, ctx: Context) -> list[Reply]:
-        reply: list[Reply] = [found.member]
+            stored = {member: distance / metres if metres else score for distance, member, score, _ in found}
+            return store(db, SortedSetValue, event, self.target, stored)
+        if not found or not self.with_options:
+            return list(map(itemgetter(1), found))
+        distances, members, scores, points = zip(*found, strict=True)
+        columns: list[Iterable[Reply]] = [members]
         if b"WITHDIST" in self.with_options:
-            reply.append(_distance_text(found.distance / self.metres))
+            columns.append([_distance_text(distance / self.metres) for distance in distances])
         if b"WITHHASH" in self.with_options:
-            reply.append(int(found.score))
+            columns.append(map(int, scores))
         if b"WITHCOORD" in self.with_options:
-            reply.append(_coordinates(found.point, ctx))
-        return reply
-
-
-def _positions(value: SortedSetValue, first: int, end: int) -> range:
-    """The positions of the members in a half-open range of scores."""
-    return range(value.position((first, b"")), value.position((end, b"")))
-
-
-def _matches(value: SortedSetValue, spans: Iterable[range], center: Point, shape: Shape) -> Iterator[_Found]:
-    """Yields the members at the positions `spans` that are in `shape`, loading them in batches."""
-    for span in spans:
-        for at in span[::_BATCH_MEMBERS]:
-            for member, score in value.slice(at, min(at + _BATCH_MEMBERS, span.stop)):
-                point = geohash.point_of(score)
-                distance = shape.distance(center, point)
-                if distance is not None:
-                    yield _Found(distance, member, score, point)
-
-
-def _in_redis_order(
-    value: SortedSetValue, ranges: list[tuple[int, int]], center: Point, shape: Shape
-) -> Iterator[_Found]:
-    """Yields the members of the cells `ranges` that are in `shape`, in the order of `ranges` and then by position."""
-    central = _positions(value, *ranges[0])
-    if len(central) >= _DENSE_MEMBERS and isinstance(shape, Circle):
-        ranges = geohash.narrowed(ranges, center, shape.radius)
-        return _matches(value, (_positions(value, *each) for each in ranges), center, shape)
-    return _matches(value, chain([central], (_positions(value, *each) for each in ranges[1:])), center, shape)
-
-
-def _few_nearest(
-    value: SortedSetValue, ranges: list[tuple[int, int]], center: Point, shape: Shape, count: int
-) -> list[range] | None:
-    """Returns a few positions that include the `count` nearest members, if those are as near as in a populated area.
-
-    Any `count` matches limit the distance of the nearest, and those with close scores tend to be near.
-    """
-    central, at = _positions(value, *ranges[0]), value.position((geohash.score_of(center), b""))
-    if len(central) < max(_DENSE_MEMBERS, 4 * count):
-        return None
-    around = range(max(central.start, at - count), min(central.stop, at + count))
-    distances = sorted(each.distance for each in _matches(value, [around], center, shape))
-    if len(distances) < count:
-        return None
-    spans = [_positions(value, *each) for each in geohash.narrowed(ranges, center, distances[count - 1])]
-    return spans if sum(map(len, spans)) <= _FEW_MEMBERS + 16 * count else None
-
-
-def _by_distance(
-    value: SortedSetValue, ranges: list[tuple[int, int]], center: Point, shape: Shape, step: int, *, descends: bool
-) -> Iterator[_Found]:
-    """Yields what `_in_redis_order` does, sorted stably by distance, and reads members only as they are needed.
-
-    This is a best-first search. Its queue holds matches by their distance, and unread cells by the best distance that
-    a member of theirs could have. A cell with over `step` members is divided into quarters; any other is read.
-    """
-    sign = -1 if descends else 1
-    outline = shape.widened(0)  # for a polygon, a circle, whose cost does not depend on the corners
-    queue: list[tuple[float, int, int, Any]] = []  # signed distance, index in `ranges`, position, match or cell
-
-    def add_cell(index: int, first: int, end: int, span: range) -> None:
-        if span:
-            middle, radius = geohash.enclosing_circle(first, end)
-            if (distance := outline.widened(radius).distance(center, middle)) is not None:
-                heappush(queue, (sign * distance - radius, index, span.start, (first, end, span)))
-
-    for index, (first, end) in enumerate(ranges):
-        add_cell(index, first, end, _positions(value, first, end))
-    while queue:
-        _, index, _, item = heappop(queue)
-        if isinstance(item, _Found):
-            yield item
-            continue
-        first, end, span = item
-        if len(span) > step and (quarter := (end - first) // 4):
-            scores = range(first, end, quarter)
-            positions = [span.start, *[value.position((score, b"")) for score in scores[1:]], span.stop]
-            for score, (start, stop) in zip(scores, pairwise(positions), strict=True):
-                add_cell(index, score, score + quarter, range(start, stop))
-            continue
-        matches = list(_matches(value, [span[:step]], center, shape))
-        for at, each in enumerate(matches, span.start):
-            heappush(queue, (sign * each.distance, index, at, each))
-        if matches and (rest := span[step:]):  # the cell is of the finest grid, so all its members are at one point
-            heappush(queue, (sign * matches[0].distance, index, rest.start, (first, end, rest)))
+            columns.append(map(_coordinates_reply(ctx), points))
+        return list(map(list, zip(*columns, strict=True)))
 
 
 # --- GEOSEARCH ---

@@ -117,7 +117,7 @@ def test_every_score_decodes_to_a_point() -> None:
         point = geohash.point_of(score)
         assert abs(point.longitude) <= 180
         assert abs(point.latitude) <= LATITUDE_MAX
-        assert len(geohash.text_of(score)) == 11
+        assert len(geohash.text_of(point)) == 11
 
 
 def test_a_point_is_stored_with_less_than_a_metre_of_error() -> None:
@@ -134,11 +134,39 @@ def test_nine_cells_cover_the_area_of_a_search(seed: int) -> None:
     for _ in range(100):
         center, size = random_point(rng), 10 ** rng.uniform(3, 7.5)
         shape = rng.choice([Circle(size), Box(size, 10 ** rng.uniform(3, 7.5))])
-        ranges = geohash.ranges(center, shape)
+        ranges, window = geohash.ranges(center, shape), geohash.window_of(center, shape)
         assert len(ranges) <= 9
+        ranges = geohash.narrowed(ranges, window, rng.choice((2, 4)))
         for point in points:
             if shape.distance(center, point) is not None:
                 assert any(first <= geohash.score_of(point) < end for first, end in ranges), (center, shape, point)
+
+
+def test_a_window_contains_the_points_on_the_edge_of_its_shape() -> None:
+    rng = random.Random(1)
+    for _ in range(3000):
+        center, step = random_point(rng), 10 ** rng.uniform(-6, 2)
+        longitude, latitude = (degrees + rng.uniform(-step, step) for degrees in center)
+        point = Point((longitude + 180) % 360 - 180, max(-LATITUDE_MAX, min(latitude, LATITUDE_MAX)))
+        meridian, (column, row) = Point(center.longitude, point.latitude), geohash.cell_of(point)
+        box = Box(2 * geohash.distance(point, meridian), 2 * geohash.distance(center, meridian))
+        polygon = geohash.Polygon((center, point, meridian))
+        for middle, shape in (
+            (center, box),
+            (center, Circle(geohash.distance(center, point))),
+            (polygon.center, polygon),
+        ):
+            west, south, east, north = geohash.window_of(middle, shape)
+            assert west <= column <= east, (middle, shape, point)
+            assert south <= row <= north, (middle, shape, point)
+
+
+def test_only_members_near_the_area_are_measured(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng, measured, point_at = random.Random(1), [], geohash.point_at
+    shard("GEOADD k " + " ".join(f"{13 + rng.random() / 2} {52 + rng.random() / 2} {at}" for at in range(3000)))
+    monkeypatch.setattr(geohash, "point_at", lambda *cell: measured.append(cell) or point_at(*cell))
+    found = shard("GEOSEARCH k FROMLONLAT 13.2 52.2 BYBOX 9 9 km")
+    assert 100 < len(found) <= len(measured) < 1.1 * len(found)
 
 
 def test_searches_read_few_members(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,13 +178,13 @@ def test_searches_read_few_members(shard: OneShard, monkeypatch: pytest.MonkeyPa
     ]
     shard([b"GEOADD", b"k", *words])
     looked: list[int] = []
-    read = SortedSetValue.slice
+    read = SortedSetValue.columns
 
-    def slice_(self: SortedSetValue, start: int, stop: int) -> list[tuple[bytes, float]]:
+    def columns(self: SortedSetValue, start: int, stop: int) -> tuple[list[bytes], list[float]]:
         looked.append(stop - start)
         return read(self, start, stop)
 
-    monkeypatch.setattr(SortedSetValue, "slice", slice_)
+    monkeypatch.setattr(SortedSetValue, "columns", columns)
     assert shard("GEOSEARCH k FROMLONLAT 10 50 BYRADIUS 500 km")
     assert 0 < sum(looked) < 50
 
@@ -204,14 +232,15 @@ def test_a_search_in_a_dense_area_reads_fewer_members_for_the_same_reply(
     assert len(decoded) < len(places) / 4
     replies = list(map(shard, searches))
     monkeypatch.setattr(geohash, "narrowed", lambda ranges, *_: ranges)
+    monkeypatch.setattr(geohash, "window_of", lambda *_: (0, 0, 1 << 32, 1 << 32))
     assert list(map(shard, searches)) == replies
 
 
 def count_decoded(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Returns a list that collects every score that is decoded, whether of a member or of a cell."""
     decoded: list[float] = []
-    point_of = geohash.point_of
-    monkeypatch.setattr(geohash, "point_of", lambda score: decoded.append(score) or point_of(score))
+    cells_of = geohash.cells_of
+    monkeypatch.setattr(geohash, "cells_of", lambda scores: decoded.extend(scores) or cells_of(scores))
     return decoded
 
 
