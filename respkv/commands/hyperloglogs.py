@@ -89,7 +89,7 @@ def pfcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     values = [value for key in keys if (value := _value(db, key)) is not None]
     try:
         if len(args) > 2:
-            return hyperloglog.estimate(hyperloglog.union(map(hyperloglog.registers_of, values)))
+            return hyperloglog.estimate(values) if values else 0
         return _count(db, args[1], values[0]) if values else 0
     except Corrupted:
         raise errors.corrupted_hyperloglog() from None
@@ -107,7 +107,7 @@ def _count(db: Db, key: bytes, value: bytes) -> int:
     if count is None:
         if db.batch is None:
             raise ReadNeedsLog
-        count = hyperloglog.estimate(hyperloglog.registers_of(value))
+        count = hyperloglog.estimate([value])
         db.write_part(key, 8, count.to_bytes(8, "little"))
     return count
 
@@ -192,7 +192,7 @@ def pfselftest(call: object) -> Reply:
     for count in (1, 10, 100, 1000):
         updates = list(map(hyperloglog.hash_element, elements[:count]))
         sparse, dense = (
-            hyperloglog.estimate(hyperloglog.registers_of(bytes(hyperloglog.updated(value, updates, 3000).data)))
+            hyperloglog.estimate([bytes(hyperloglog.updated(value, updates, 3000).data)])
             for value in (EMPTY, hyperloglog.dense(EMPTY))
         )
         if sparse != dense:

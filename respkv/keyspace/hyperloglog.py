@@ -18,19 +18,21 @@ HyperLogLog sketches", section 4 (arXiv:1702.01284).
 | `01xxxxxx yyyyyyyy` | xy + 1 registers that are 0      |
 | `1vvvvvxx`          | x + 1 registers that are v + 1   |
 
-In this module, `registers` is a `bytes` object with one byte per register, so that registers can be compared and
-counted without a Python loop.
+In this module, `registers` is a `bytes` object with one byte per register. *Packed registers* are one integer with
+`width` bits for each, so that they can be compared and counted without a Python loop. The width is 6, as in the dense
+encoding, or 8 where all values are sparse, because those decode to bytes.
 """
 
 from __future__ import annotations
 
 import re
+from binascii import a2b_base64, b2a_base64
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from functools import reduce
 from itertools import accumulate, chain, islice, repeat
 from math import floor, inf, sqrt
-from operator import sub
+from operator import add, sub
 from struct import iter_unpack, unpack
 from typing import Final
 
@@ -83,10 +85,11 @@ def murmur64(data: bytes, seed: int, check: Check) -> int:
     size = len(data)
     rest = size & 7
     found = seed ^ (size * _FACTOR & _MASK)
-    words = iter_unpack("<Q", data[: size - rest])
-    for (word,) in words if size < _CHECKED_BYTES else chain.from_iterable(in_chunks(words, check)):
-        word = word * _FACTOR & _MASK
-        found = (found ^ ((word ^ word >> 47) * _FACTOR & _MASK)) * _FACTOR & _MASK
+    if size >= 8:
+        words = iter_unpack("<Q", data[: size - rest])
+        for (word,) in words if size < _CHECKED_BYTES else chain.from_iterable(in_chunks(words, check)):
+            word = word * _FACTOR & _MASK
+            found = (found ^ ((word ^ word >> 47) * _FACTOR & _MASK)) * _FACTOR & _MASK
     if rest:
         found = (found ^ int.from_bytes(data[-rest:], "little")) * _FACTOR & _MASK
     found = (found ^ found >> 47) * _FACTOR & _MASK
@@ -117,12 +120,12 @@ class Dense:
 
     def set_at_least(self, register: int, least: int) -> None:
         """Increases a register to `least` if it is lower."""
-        at, shift = divmod(register * 6, 8)
-        at += HEADER_BYTES
-        pair = int.from_bytes(self.data[at : at + 2], "little")
+        data, bit = self.data, 8 * HEADER_BYTES + 6 * register
+        at, shift = bit >> 3, bit & 7
+        pair = data[at] | data[at + 1] << 8 if at + 1 < DENSE_BYTES else data[at]
         missing = least - (pair >> shift & 63)
         if missing > 0:
-            self.data[at : at + 2] = (pair + (missing << shift)).to_bytes(min(2, DENSE_BYTES - at), "little")
+            data[at : at + 2] = (pair + (missing << shift)).to_bytes(min(2, DENSE_BYTES - at), "little")
             self.changed.add(at)
             self.invalidate_estimate()
 
@@ -299,78 +302,100 @@ def updated(value: bytes, updates: Iterable[tuple[int, int]], sparse_bytes_max: 
 # --- registers ---
 
 
-def _shifted(by: int) -> bytes:
-    """A `bytes.translate` table that shifts each byte left by `by` bits, or right if `by` is negative."""
-    return bytes((byte << by if by > 0 else byte >> -by) & 0xFF for byte in range(256))
-
-
 _LOWEST: Final = bytes(byte & 63 for byte in range(256))
-_SHIFTED: Final = {by: _shifted(by) for by in (-6, -4, -2, 2, 4, 6)}
+_IS_SET: Final = bytes(map(bool, range(256)))
+# Base64 converts between 6-bit fields and bytes. It begins at the highest bit, and so with the last register.
+_BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
+_TO_BASE64: Final = bytes.maketrans(bytes(range(64)), _BASE64)
+_FROM_BASE64: Final = bytes.maketrans(_BASE64, bytes(range(64)))
 
 
-def _bitwise_or(one: bytes, other: bytes) -> bytes:
-    """The bitwise OR of two strings of equal length."""
-    return (int.from_bytes(one, "little") | int.from_bytes(other, "little")).to_bytes(len(one), "little")
+def _packed(registers: bytes) -> int:
+    return int.from_bytes(a2b_base64(registers.translate(_TO_BASE64)[::-1]))
+
+
+def _packed_of(value: bytes) -> int:
+    return int.from_bytes(value[HEADER_BYTES:], "little") if is_dense(value) else _packed(_sparse_registers(value))
+
+
+def _dense_value(header: bytes, packed: int) -> bytes:
+    return b"%b\0%b%b" % (header[:4], header[5:HEADER_BYTES], packed.to_bytes(DENSE_BYTES - HEADER_BYTES, "little"))
 
 
 def registers_of(value: bytes) -> bytes:
     """Decodes a dense or sparse value to one byte per register. Raises Corrupted if the encoding is invalid."""
     if not is_dense(value):
         return _sparse_registers(value)
-    low, middle, high = (value[HEADER_BYTES + at :: 3] for at in range(3))
-    found = bytearray(REGISTERS)
-    found[0::4] = low.translate(_LOWEST)
-    found[1::4] = _bitwise_or(low.translate(_SHIFTED[-6]), middle.translate(_SHIFTED[2])).translate(_LOWEST)
-    found[2::4] = _bitwise_or(middle.translate(_SHIFTED[-4]), high.translate(_SHIFTED[4])).translate(_LOWEST)
-    found[3::4] = high.translate(_SHIFTED[-2])
-    return bytes(found)
+    return b2a_base64(value[:_LAST:-1], newline=False).translate(_FROM_BASE64)[::-1]
 
 
 def dense(value: bytes) -> bytes:
     """Converts a value to the dense encoding. Raises Corrupted if the encoding is invalid."""
-    return value if is_dense(value) else pack(value[:HEADER_BYTES], registers_of(value))
+    return value if is_dense(value) else _dense_value(value, _packed_of(value))
 
 
 def pack(header: bytes, registers: bytes) -> bytes:
     """Encodes `registers` as a dense value, keeping the other fields of `header`."""
-    first, second, third, fourth = (registers[at::4] for at in range(4))
-    found = bytearray(DENSE_BYTES)
-    found[:HEADER_BYTES] = header
-    found[4] = 0
-    found[HEADER_BYTES + 0 :: 3] = _bitwise_or(first, second.translate(_SHIFTED[6]))
-    found[HEADER_BYTES + 1 :: 3] = _bitwise_or(second.translate(_SHIFTED[-2]), third.translate(_SHIFTED[4]))
-    found[HEADER_BYTES + 2 :: 3] = _bitwise_or(third.translate(_SHIFTED[-4]), fourth.translate(_SHIFTED[2]))
-    return bytes(found)
+    return _dense_value(header, _packed(registers))
 
 
-_HIGHEST: Final = int.from_bytes(b"\x80" * REGISTERS, "little")
+class _Packing:
+    """The operations on packed registers of one width."""
+
+    def __init__(self, width: int) -> None:
+        self._half, self._quarter = width * REGISTERS // 2, width * REGISTERS // 4
+        self._first_half, self._first_quarter = (1 << self._half) - 1, (1 << self._quarter) - 1
+        self._low_bits = ((1 << width * REGISTERS) - 1) // ((1 << width) - 1)  # the lowest bit of each register
+        self._high_bits = self._low_bits << 5
+        self._other_bits = self._high_bits - self._low_bits
+
+    def maximum(self, one: int, other: int) -> int:
+        """The maximum of each pair of registers."""
+        different = one ^ other
+        # A register's high bit survives the subtraction where the other bits of `one` are at least those of `other`.
+        compared = (one | self._high_bits) - (other & self._other_bits)
+        wins = (compared ^ different & (compared ^ one)) & self._high_bits  # the high bits decide where they differ
+        return other ^ different & (wins | wins - (wins >> 5))
+
+    def histogram(self, packed: int) -> list[int]:
+        """Counts the registers of each value, by dividing them into groups by one of their bits after another."""
+        groups = {0: -1}  # by the value of the bits so far, a mask of the registers
+        for bit in reversed(range(6)):
+            if not (are_set := packed >> bit & self._low_bits):
+                continue
+            # The order does not matter, so folding the registers into the gaps makes the masks a quarter as long.
+            are_set = are_set & self._first_half | are_set >> self._half - 1
+            are_set = are_set & self._first_quarter | are_set >> self._quarter - 2
+            for value, group in list(groups.items()):
+                if higher := group & are_set:
+                    groups[value], groups[value | 1 << bit] = group ^ higher, higher
+        counts = [groups[value].bit_count() if value in groups else 0 for value in range(1, 64)]
+        return [REGISTERS - sum(counts), *counts]
 
 
-def _bytewise_max(one: int, other: int) -> int:
-    """The bytewise maximum of two register arrays held in integers. After the subtraction, the top bit of a byte is
-    still set where `one` is at least `other`."""
-    wins = (one | _HIGHEST) - other & _HIGHEST
-    mask = wins - (wins >> 7)
-    return one & mask | other & ~mask
+_SIX_BITS: Final = _Packing(6)
+_EIGHT_BITS: Final = _Packing(8)
+
+
+def _union(values: Sequence[bytes]) -> tuple[_Packing, int]:
+    if any(map(is_dense, values)):
+        return _SIX_BITS, reduce(_SIX_BITS.maximum, map(_packed_of, values))
+    numbers = (int.from_bytes(_sparse_registers(value), "little") for value in values)
+    return _EIGHT_BITS, reduce(_EIGHT_BITS.maximum, numbers)
 
 
 def merged(value: bytes, others: Sequence[bytes], sparse_bytes_max: int) -> Dense | Sparse:
     """The union of `value` and `others`, as PFMERGE stores it. Raises Corrupted if the encoding is invalid."""
-    values = [value, *others]
-    registers = union(map(registers_of, values))
-    if any(map(is_dense, values)):
-        found: Dense | Sparse = Dense(pack(value[:HEADER_BYTES], registers))
+    packing, packed = _union([value, *others])
+    if packing is _SIX_BITS:
+        found: Dense | Sparse = Dense(_dense_value(value, packed))
     else:
-        updates = ((register, least) for register, least in enumerate(registers) if least)
-        found = updated(value, updates, sparse_bytes_max)
+        registers = packed.to_bytes(REGISTERS, "little")
+        gaps = registers.translate(_IS_SET).split(b"\1")[:-1]
+        numbers = map(add, accumulate(map(len, gaps)), range(REGISTERS))
+        found = updated(value, ((number, registers[number]) for number in numbers), sparse_bytes_max)
     found.invalidate_estimate()
     return found
-
-
-def union(several: Iterable[bytes]) -> bytes:
-    """The registers of the union of several HyperLogLogs."""
-    numbers = (int.from_bytes(registers, "little") for registers in several)
-    return reduce(_bytewise_max, numbers, 0).to_bytes(REGISTERS, "little")
 
 
 # --- estimates ---
@@ -400,14 +425,12 @@ def _tau(x: float) -> float:
     return z / 3
 
 
-def estimate(registers: bytes) -> int:
-    """Estimates the number of distinct elements. Raises Corrupted if the encoding is invalid."""
-    counts = [0] * (_HASH_BITS + 2)
-    for value in range(len(counts)):
-        others = registers.translate(None, bytes((value,))) if value in registers else registers
-        counts[value] = len(registers) - len(others)
-        if not (registers := others):
-            break
+def estimate(values: Sequence[bytes]) -> int:
+    """Estimates the number of distinct elements in the union of `values`. Raises Corrupted if one is invalid."""
+    packing, packed = _union(values)
+    if packing is _EIGHT_BITS:  # most registers are 0, and the histogram does not need those
+        packed = int.from_bytes(packed.to_bytes(REGISTERS).translate(None, b"\0"))
+    counts = packing.histogram(packed)[: _HASH_BITS + 2]
     z = REGISTERS * _tau((REGISTERS - counts[-1]) / REGISTERS)
     for count in counts[-2:0:-1]:
         z = (z + count) * 0.5
