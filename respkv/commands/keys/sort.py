@@ -220,7 +220,7 @@ def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) ->
         keys = [b"%b%b%b" % (before, element, after) for element in piece]
         if db.fetcher.is_cold:
             read_together(db.wait_for_engine(), (db.stored(key) for key in keys if not key.startswith(RESERVED)))
-        found += meter.collect(_value(db, key, field) for key in keys)
+        found += _values(db, keys, field, meter)
     return found
 
 
@@ -273,16 +273,19 @@ def _keys_of_patterns(patterns: list[bytes], elements: list[bytes]) -> list[byte
     return [key for key in dict.fromkeys(keys) if len(key) <= KEY_BYTES_MAX and not key.startswith(RESERVED)]
 
 
-def _value(db: Db, key: bytes, field: bytes) -> bytes | None:
-    if len(key) > KEY_BYTES_MAX or key.startswith(RESERVED):  # clients cannot create such a key
-        return None
-    db.check_expiry_applied(key)
-    db.note_uses([key])
-    if not field:
-        return db.strings([key])[0]
+def _values(db: Db, keys: list[bytes], field: bytes, meter: Meter) -> list[bytes | None]:
+    """Returns the string at each key, or with a `field`, that field of each hash. Invalid keys count as missing."""
+    valid = [key for key in keys if len(key) <= KEY_BYTES_MAX and not key.startswith(RESERVED)]
+    for key in valid:
+        db.check_expiry_applied(key)
+    db.note_uses(valid)
+    found = meter.collect(_field(db, key, field) for key in valid) if field else meter.add(db.strings(valid))
+    return found if len(valid) == len(keys) else list(map(dict(zip(valid, found, strict=True)).get, keys))
+
+
+def _field(db: Db, key: bytes, field: bytes) -> bytes | None:
     value = db.any_collection(key)
-    found: bytes | None = value.get(field) if isinstance(value, HashValue) else None
-    return found
+    return value.get(field) if isinstance(value, HashValue) else None
 
 
 def _sort(db: Db, key: bytes, order: _Order) -> list[bytes | None]:

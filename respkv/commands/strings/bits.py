@@ -227,13 +227,21 @@ def _find_bit(read: Callable[[int, int], bytes], target_bit: int, start: int, en
         return found if found <= end else -1
     for at in range(first + 1, last + 1, _CHUNK_BYTES):
         rest = read(at, min(at + _CHUNK_BYTES, last + 1))
-        stripped = rest.lstrip(skipped)
-        if stripped:
-            byte = at + len(rest) - len(stripped)
-            found = byte * 8 + 8 - (stripped[0] ^ skipped[0]).bit_length()
+        if (offset := _skip(rest, skipped)) < len(rest):
+            found = (at + offset) * 8 + 8 - (rest[offset] ^ skipped[0]).bit_length()
             return found if found <= end else -1
         check()
     return -1
+
+
+def _skip(data: bytes, byte: bytes) -> int:
+    """Returns the number of leading bytes of `data` that equal `byte`. It compares blocks, because `lstrip` is slow."""
+    at = 0
+    for size in (4096, 64, 1):
+        block = byte * size
+        while data.startswith(block, at):
+            at += size
+    return at
 
 
 # --- combining ---
