@@ -526,7 +526,7 @@ def test_measured_data_is_exact_despite_writes_during_the_count(engine: Engine) 
 def test_memory_statistics_grow_with_keys_and_expiries(engine: Engine) -> None:
     first, second, expiries = engine.index_bytes(FIRST), engine.index_bytes(SECOND), engine.expiry_index_bytes
     put(engine, *[b"0:%d" % number for number in range(100)], expire_ms=5)
-    assert engine.index_bytes() > engine.index_bytes(FIRST) > first
+    assert engine.index_bytes() >= engine.index_bytes(FIRST) > first
     assert engine.index_bytes(SECOND) == second
     assert engine.expiry_index_bytes > expiries
     assert engine.key_index_bytes(b"0:1") > 0

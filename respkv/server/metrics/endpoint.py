@@ -14,9 +14,9 @@ from respkv.histogram import Histogram
 from respkv.net.pending import PENDING_MAX
 from respkv.server.auth.access import Access
 from respkv.server.metrics.gauges import node_metrics
+from respkv.server.metrics.loop_gauges import register_loop_gauges
 from respkv.server.metrics.probes import while_loading, with_probes
 from respkv.server.metrics.prometheus import serve
-from respkv.server.metrics.shard_time import register_shard_time_gauge
 from respkv.server.metrics.sources import MetricSources
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class Endpoint:
         """
         config, loop = sources.config.config, asyncio.get_running_loop()
         metrics = node_metrics(sources, fsync_seconds)
-        register_shard_time_gauge(metrics, sources.replicas, loop)
+        register_loop_gauges(metrics, sources.replicas, loop)
         dashboard = with_dashboard(
             metrics.application(),
             Address.local(config.bind_addresses[0], config.port),

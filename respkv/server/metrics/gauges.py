@@ -135,7 +135,6 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
         "On a leader, the replication lag of the slowest follower, in entries.",
         lambda replica: max(replica.group.lag().values(), default=0),
     ),
-    ("shard_keys", "Keys, including expired keys not yet removed.", lambda replica: len(replica.engine)),
     ("shard_bytes", "Size of the data files.", lambda replica: replica.engine.file_bytes),
     ("shard_pending_bytes", "Bytes of client writes in flight.", lambda replica: replica.handle.pending_bytes),
     (

@@ -126,7 +126,6 @@ class Deadlines:
         self._earliest_ms = [_NEVER] * buckets
         self._block_earliest_ms = [_NEVER] * -(-buckets // self._block_buckets)
         self.horizons_ms = [_NEVER] * buckets
-        self._end = 0  # no bucket from this one on has ever had a deadline
         self._fronts: dict[int, dict[int, _Front]] = {}  # by bucket, then by the lowest hash of the leaf
         self._due_counts: _DueCounts | None = None
 
@@ -148,8 +147,6 @@ class Deadlines:
             if not size:
                 table = tables[bucket] = {}
                 self._fronts.pop(bucket, None)
-                if bucket >= self._end:
-                    self._end = bucket + 1
             table[key] = at_ms
             count += len(table) - size
             if at_ms < horizons_ms[bucket]:
@@ -167,7 +164,6 @@ class Deadlines:
         table.update(zip(keys, deadlines, strict=True))
         self.count += len(table) - size
         self.tables[bucket] = table
-        self._end = max(self._end, bucket + 1)
         self.lower_bounds(bucket, keys[deadlines.index(earliest_ms)], earliest_ms)
 
     def remove(self, bucket: int, key: bytes) -> None:
@@ -191,7 +187,7 @@ class Deadlines:
         leaves = [table for table in tables if isinstance(table, dict)]
         self.tables[span] = [_NO_KEYS] * len(buckets)
         self._earliest_ms[span] = self.horizons_ms[span] = [_NEVER] * len(buckets)
-        for bucket in [bucket for bucket in self._fronts if bucket in buckets]:
+        for bucket in list(filter(self._fronts.__contains__, buckets)):
             leaves += [front.keys for front in self._fronts.pop(bucket).values()]
         return leaves
 
@@ -200,7 +196,6 @@ class Deadlines:
         self.count += len(table) - len(self.tables[bucket])
         self.tables[bucket] = table
         self._fronts.pop(bucket, None)
-        self._end = max(self._end, bucket + 1)
         earliest_ms = min([min(leaf.values(), default=_NEVER) for leaf in table.leaves])
         self.lower_bounds(bucket, b"", earliest_ms)
 
@@ -298,6 +293,8 @@ class Deadlines:
 
         The bounds are valid at every yield, so the caller may stop there or start another search.
         """
+        if not self.count:
+            return
         block_earliest_ms, earliest_ms = self._block_earliest_ms, self._earliest_ms
         covering = range(buckets.start // self._block_buckets, -(-buckets.stop // self._block_buckets))
         blocks = [block for block in covering if block_earliest_ms[block] <= now_ms]
@@ -328,15 +325,6 @@ class Deadlines:
                 yield front.due(leaf, now_ms)
         self._earliest_ms[bucket] = min(front.earliest_ms for front in fronts.values())
         self.horizons_ms[bucket] = max(front.horizon_ms for front in fronts.values())
-
-    def count_in(self, buckets: range) -> int:
-        """The number of keys in `buckets` that have a deadline."""
-        if not self.count:
-            return 0
-        if 2 * len(buckets) <= len(self.tables):
-            return sum(map(len, self.tables[buckets.start : buckets.stop]))
-        others = self.tables[: buckets.start] + self.tables[buckets.stop : self._end]
-        return self.count - sum(map(len, filter(None, others)))
 
     def sample(self, sample_size: int, rng: random.Random) -> list[bytes]:
         """`sample_size` random keys that have a deadline, or all of them if there are fewer."""

@@ -17,8 +17,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import accumulate, chain, compress, count, islice, pairwise, repeat
+from itertools import accumulate, chain, compress, count, islice, repeat
 from operator import lshift, or_, setitem
+from sys import getsizeof
 from typing import Any
 
 from respkv.fileio.checksum import crc32
@@ -28,6 +29,7 @@ from respkv.storage.bitcask.frozen_values import FrozenValues, preserve
 from respkv.storage.bitcask.packed import PackedExpiries, PackedTable, Packing
 from respkv.storage.bitcask.packed_leaf import Leaf, select
 from respkv.storage.bitcask.table import SHRINK_AT, Table, leaves_of, shrink, walk
+from respkv.storage.bitcask.totals import Spans, Total
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import expiry_of
 from respkv.storage.errors import UnknownGroup
@@ -87,8 +89,11 @@ class Keydir:
         self.bucket_of = bucket_of or (lambda key: crc32(key) % buckets)
         self._groups = groups
         edges = {0, buckets} | {edge for each in (self.hidden, *groups) for edge in (each.start, each.stop)}
-        self.visible = [range(*span) for span in pairwise(sorted(edges)) if span[0] not in self.hidden]
-        """The buckets that are not hidden, divided at the boundaries of the groups."""
+        self._spans = spans = Spans(edges)
+        self._note_change = spans.changed.add
+        self.key_counts, self.table_bytes = (Total(spans, self.buckets, each) for each in (len, getsizeof))
+        expiries = self.deadlines.tables
+        self.expiry_counts, self.expiry_bytes = (Total(spans, expiries, each) for each in (len, getsizeof))
         self._discarded: list[Leaf] = []
         self.readers: list[FrozenValues] = []
         """The frozen entries that still share leaves."""
@@ -131,12 +136,16 @@ class Keydir:
     def clear(self, key: bytes = b"") -> None:
         """Removes every key at once, or every key in the group of `key`. `discard` frees the memory later."""
         group = self.group_of(key) if key else range(len(self.buckets))
-        leaves = leaves_of(self.buckets[group.start : group.stop])
-        if self._has_packed_tables:
-            self.packing.size -= sum(len(leaf) for leaf in leaves if not isinstance(leaf, dict))
-        self._discarded += leaves
-        self._discarded += self.deadlines.clear(group)
-        self.buckets[group.start : group.stop] = [{} for _ in group]  # in place: other objects refer to the list
+        # An empty packed table must become a dict again, like its table of deadlines.
+        for part in [group] if self._has_packed_tables else list(self.key_counts.occupied(group)):
+            leaves = leaves_of(self.buckets[part.start : part.stop])
+            if self._has_packed_tables:
+                self.packing.size -= sum(len(leaf) for leaf in leaves if not isinstance(leaf, dict))
+            self._discarded += leaves
+            self._discarded += self.deadlines.clear(part)
+            self.buckets[part.start : part.stop] = [{} for _ in part]  # in place: other objects refer to the list
+            self._spans.touch(part)
+        self._has_packed_tables &= len(group) < len(self.buckets)
 
     def discard(self) -> bool:
         """Frees part of the memory that `clear` left. Returns False when nothing is left to free."""
@@ -173,6 +182,7 @@ class Keydir:
         """Replaces the dict of `bucket`."""
         self.buckets[bucket], self._has_packed_tables = table, True
         self.deadlines.replace(bucket, PackedExpiries(table))
+        self._note_change(bucket)
 
     def put(self, bucket: int, key: bytes, location: int, field: int) -> None:
         """Makes the record at `location` the newest of `key`.
@@ -180,6 +190,7 @@ class Keydir:
         `field` is the record's `expire_ms`: its expiry in Unix milliseconds, 0 for none, or negative for a delta.
         """
         table, expire_ms, deadlines = self.buckets[bucket], field, self.deadlines
+        self._note_change(bucket)
         if field < 0:
             before = table.get(key)
             if before is None:  # a delta without a base is dead; a later record supersedes it
@@ -212,6 +223,7 @@ class Keydir:
             for bucket, key, location, field in zip(buckets, keys, locations, fields or repeat(0), strict=False):
                 self.put(bucket, key, location, field)
             return
+        self._spans.touch(buckets)
         expiries = fields
         if fields and min(fields) < 0:
             expiries = []
@@ -236,6 +248,7 @@ class Keydir:
 
     def delete(self, bucket: int, key: bytes) -> None:
         table = self.buckets[bucket]
+        self._note_change(bucket)
         if not isinstance(table, dict):
             self.deadlines.count += table.delete(key)
             return
@@ -251,6 +264,7 @@ class Keydir:
             for bucket, key in zip(buckets, keys, strict=True):
                 self.delete(bucket, key)
             return
+        self._spans.touch(buckets)
         for table, key in zip(chosen, keys, strict=True):
             table.pop(key, None)
             if len(table) in SHRINK_AT:
@@ -261,6 +275,7 @@ class Keydir:
         """Applies puts, deltas and tombstones of one bucket in order."""
         table = self.buckets[bucket]
         if isinstance(table, dict) and min(fields) >= 0:
+            self._note_change(bucket)
             table.update(zip(keys, locations, strict=True))
             self.deadlines.set_in_bucket(bucket, keys, fields)
             if len(table) > self._dict_keys_max:

@@ -32,8 +32,6 @@ from respkv.storage.fetching import Pool
 from respkv.tunables import Tunables
 
 _NO_EXPIRIES: Final[dict[bytes, int]] = {}
-_JOINED_BUCKETS_MIN: Final = 64
-_JOINED_BUCKETS_MAX: Final = 1024
 _COUNTED_BUCKETS: Final = 512
 _PREFETCHED_KEYS: Final = 64
 _T = TypeVar("_T")
@@ -45,7 +43,7 @@ def _rotated(items: Sequence[_T], rng: random.Random) -> list[_T]:
 
 
 class KeydirQueries(BitcaskReader):
-    """Adds keydir queries to `BitcaskReader`, the read path. Key counts are cached until the next write."""
+    """Adds keydir queries to `BitcaskReader`, the read path."""
 
     applied: int
 
@@ -61,7 +59,6 @@ class KeydirQueries(BitcaskReader):
         """Maps a key to its expiry. Most commands call it, so it computes no bucket while no key has an expiry."""
         tables, bucket_of = self._expiries, self.bucket_of
         self._look_up_expiry: Callable[[bytes], int | None] = lambda key: tables[bucket_of(key)].get(key)
-        self._key_counts: tuple[int, dict[range | None, int]] = (-1, {})
         self._positions: tuple[int, range, Positions] | None = None
 
     # --- one key
@@ -122,16 +119,8 @@ class KeydirQueries(BitcaskReader):
 
     def key_count(self, buckets: range | None = None) -> int:
         """The number of keys in `buckets`, or in all buckets that are not hidden."""
-        if self._key_counts[0] != self.applied:
-            self._key_counts = (self.applied, {})
-        counts = self._key_counts[1]
-        if buckets not in counts:
-            if buckets is None:  # a caller that also counts each group visits the buckets only once
-                counts[None] = sum(map(self.key_count, self._keydir.visible))
-            else:
-                tables = self.buckets[buckets.start : buckets.stop]
-                counts[buckets] = sum(map(len, tables)) if any(tables) else 0  # most groups are empty
-        return counts[buckets]
+        count = self._keydir.key_counts.over
+        return count(range(len(self.buckets))) - count(self.hidden) if buckets is None else count(buckets)
 
     def bucket_size(self, bucket: int) -> int:
         return len(self.buckets[bucket])
@@ -151,25 +140,26 @@ class KeydirQueries(BitcaskReader):
     def scan(self, buckets: range, first_hash: int = 0, joined_max: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, keys) for each non-empty bucket. A large bucket is yielded in ascending ranges of key hashes,
         starting with the range that contains `first_hash`. A dict is not copied."""
-        tables, start, width = self.buckets, buckets.start, _JOINED_BUCKETS_MIN
-        while joined_max and start < buckets.stop:
-            stop = min(start + width, buckets.stop)
-            joined = list(filter(None, tables[start:stop]))
-            size, size_max = sum(map(len, joined)), min(joined_max, SCAN_KEYS_MAX)
-            joined_max -= size
-            if size > size_max:  # join those that fit, and no others
-                fitting = bisect_right(list(accumulate(map(len, joined[:size_max]))), size_max)
-                stop, joined_max = self.bucket_of(next(iter(joined[fitting]))), 0
-                del joined[fitting:]
-            if joined:
-                yield stop - 1, list(chain.from_iterable(joined))
-            start, width = stop, min(4 * width, _JOINED_BUCKETS_MAX)
-        for number in filter(tables.__getitem__, range(start, buckets.stop)):
-            table = tables[number]
-            if isinstance(table, dict):
-                yield number, table
-            else:
-                yield from ((number, list(leaf)) for leaf in walk(table, first_hash) if leaf)
+        tables = self.buckets
+        for part in self._keydir.key_counts.occupied(buckets, min(joined_max, SCAN_KEYS_MAX // 4)):
+            start = part.start
+            if joined_max:
+                start = part.stop
+                joined = list(filter(None, tables[part.start : part.stop]))
+                size, size_max = sum(map(len, joined)), min(joined_max, SCAN_KEYS_MAX)
+                joined_max -= size
+                if size > size_max:  # join those that fit, and no others
+                    fitting = bisect_right(list(accumulate(map(len, joined))), size_max)
+                    start, joined_max = self.bucket_of(next(iter(joined[fitting]))), 0
+                    del joined[fitting:]
+                if joined:
+                    yield start - 1, list(chain.from_iterable(joined))
+            for number in filter(tables.__getitem__, range(start, part.stop)):
+                table = tables[number]
+                if isinstance(table, dict):
+                    yield number, table
+                else:
+                    yield from ((number, list(leaf)) for leaf in walk(table, first_hash) if leaf)
 
     def freeze(self, buckets: range) -> FrozenView:
         """A point-in-time view of `buckets`. It holds up to 8 bytes per key and a descriptor per data file."""
@@ -214,16 +204,14 @@ class KeydirQueries(BitcaskReader):
 
     def key_at(self, buckets: range, position: int) -> bytes:
         """The key at `position` in the concatenation of `buckets`."""
-        return self._positions_in(buckets).key_at(position)
+        part, position = self._keydir.key_counts.locate(buckets, position)
+        return Positions(self.buckets[part.start : part.stop]).key_at(position)
 
     def sample(self, buckets: range, sample_size: int, rng: random.Random) -> list[bytes]:
         """`sample_size` random keys of `buckets`, or all of them if there are fewer."""
-        return self._positions_in(buckets).sample(sample_size, rng)
-
-    def _positions_in(self, buckets: range) -> Positions:
         if self._positions is None or self._positions[:2] != (self.applied, buckets):
             self._positions = (self.applied, buckets, Positions(self.buckets[buckets.start : buckets.stop]))
-        return self._positions[2]
+        return self._positions[2].sample(sample_size, rng)
 
     # --- expiries
 
@@ -240,22 +228,23 @@ class KeydirQueries(BitcaskReader):
 
     def expiring_count_in(self, buckets: range) -> int:
         """The number of keys in `buckets` that have an expiry."""
-        return self.deadlines.count_in(buckets)
+        return self._keydir.expiry_counts.over(buckets) if self.expiring_count else 0
 
     def expiring(self, buckets: range) -> Iterator[bytes]:
         """Yields the keys of `buckets` that have an expiry."""
-        return chain.from_iterable(filter(None, self._expiries[buckets.start : buckets.stop]))
+        parts = self._keydir.expiry_counts.occupied(buckets)
+        return chain.from_iterable(table for part in parts for table in self._expiries[part.start : part.stop])
 
     # --- memory
 
     def index_bytes(self, buckets: range | None = None) -> int:
-        """The memory used by the keydir's hash tables, or by those of `buckets`, excluding the keys themselves."""
-        return sum(map(getsizeof, self.buckets if buckets is None else self.buckets[buckets.start : buckets.stop]))
+        """The memory used by the keydir's non-empty tables, or by those of `buckets`, excluding the keys themselves."""
+        return self._keydir.table_bytes.over(range(len(self.buckets)) if buckets is None else buckets)
 
     @property
     def expiry_index_bytes(self) -> int:
         """The memory used by the hash tables of expiries."""
-        return sum(map(getsizeof, filter(None, self._expiries))) if self.expiring_count else 0
+        return self._keydir.expiry_bytes.over(range(len(self.buckets)))
 
     def key_index_bytes(self, key: bytes) -> int:
         """The memory used by `key`, including its share of its bucket and of the table of expiries."""

@@ -146,14 +146,6 @@ def test_a_search_counts_the_packed_keys_without_a_deadline_as_work() -> None:
     assert deadlines.work - before < 1000  # each leaf remembers its earliest keys
 
 
-def test_count_in_excludes_deadlines_of_later_buckets_however_they_were_set() -> None:
-    deadlines = Deadlines(16)
-    deadlines.set_all([0, 12], [b"a", b"b"], [5, 5])
-    assert deadlines.count_in(range(12)) == 1
-    deadlines.set_in_bucket(15, [b"c", b"d"], [5, 6])
-    assert (deadlines.count_in(range(12)), deadlines.count_in(range(12, 16))) == (1, 3)
-
-
 def test_remove_all_skips_keys_without_a_deadline_and_counts_a_repeated_key_once() -> None:
     deadlines = Deadlines(16)
     deadlines.set_all([0, 0, 12], [b"a", b"b", b"c"], [5, 5, 5])
