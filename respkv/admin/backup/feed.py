@@ -114,7 +114,7 @@ class Feed:
 
     def _is_selected(self, event: Event) -> bool:
         is_in_database = event.database is None or self._database in (None, event.database)
-        return is_in_database and (event.key is None or self._matches(event.key))
+        return is_in_database and (event.key is None or bool(self._matches(event.key)))
 
 
 def _flushes_of(moment: Moment) -> Iterator[Event]:

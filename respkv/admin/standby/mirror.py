@@ -186,7 +186,7 @@ class Mirror:
 
     def _is_selected(self, key: bytes) -> bool:
         database, name = client_key(key)
-        return database in self.databases and name not in OWN_KEYS and self._matches(name)
+        return database in self.databases and name not in OWN_KEYS and bool(self._matches(name))
 
     def apply(self, moment: Moment) -> None:
         """Adds a moment to the update, for which `Update.ends_before` must be false."""

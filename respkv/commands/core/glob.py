@@ -10,21 +10,21 @@ and the last at its end. For each one in between the leftmost match is correct, 
 fragment is a list of *byte classes*, each the set of bytes that match at one position; a literal byte and `?` are
 classes too.
 
-Short patterns (up to 256 bytes) are compiled immediately and cached. A long pattern is parsed incrementally, only as
-far as needed for the longest text that it has been matched against, and is not given to `re`, whose compiler is too
-slow for it.
+A short pattern (up to 256 bytes) becomes one regular expression, and is cached. A long pattern is parsed incrementally,
+only as far as needed for the longest text that it has been matched against, and is not given to `re`, whose compiler is
+too slow for it.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator
-from functools import cache, lru_cache
-from itertools import chain, groupby
-from operator import getitem, itemgetter
+from collections.abc import Callable, Iterator
+from functools import cache, lru_cache, partial
+from operator import eq, getitem, itemgetter, methodcaller
 from typing import Final, Protocol
 
-Matcher = Callable[[bytes], bool]
+Matcher = Callable[[bytes], object]
+"""Returns a true value for a text that matches."""
 _Class = bytes
 """The bytes that match at one position: a table of 256 digits, `1` for each member and `0` for the others."""
 
@@ -42,11 +42,12 @@ _TOKEN: Final = re.compile(rb"\*+|\?{1,4096}|\[\^?|\\.?|[^*?\[\\]{1,4096}", re.D
 _CLASS_ITEM: Final = re.compile(rb"\\.|[^\]]-.|[^\]]", re.DOTALL)
 _CLASS_ITEMS: Final = re.compile(rb"(?:%b){1,4096}" % _CLASS_ITEM.pattern, re.DOTALL)
 _MEMBERS: Final = re.compile(rb"1+")
+_PREFIX: Final = re.compile(rb"([^*?\[\\]+)(\*?)")
 
 
 def matches(pattern: bytes, text: bytes, ignore_case: bool = False) -> bool:
     """Whether `pattern` matches all of `text`. Use `matcher` to match many texts."""
-    return matcher(pattern, ignore_case)(text)
+    return bool(matcher(pattern, ignore_case)(text))
 
 
 def matcher(pattern: bytes, ignore_case: bool = False) -> Matcher:
@@ -61,26 +62,6 @@ def key_matcher(pattern: bytes) -> Matcher:
     return _everything if pattern == b"*" else matcher(pattern)
 
 
-def matching_keys(pattern: bytes, parts: Iterable[Collection[bytes]]) -> list[bytes]:
-    """Returns the keys of `parts` that match. One search skips a whole part that lacks the longest literal."""
-    keys = chain.from_iterable(parts)
-    if pattern == b"*":
-        return list(keys)
-    if len(pattern) <= _SHORT_PATTERN_BYTES and (literal := _longest_literal(pattern)):
-        keys = chain.from_iterable(part for part in parts if literal in b"".join(part))
-    return list(filter(matcher(pattern), keys))
-
-
-def _longest_literal(pattern: bytes) -> bytes:
-    """Returns the longest string that every match contains."""
-    fragments: list[list[_Class]] = [[]]
-    for _ in _parse(pattern, False, fragments):
-        pass
-    byte_of = _only_members()
-    runs = (run for classes in fragments for is_literal, run in groupby(classes, byte_of.__contains__) if is_literal)
-    return max((bytes(map(byte_of.__getitem__, run)) for run in runs), key=len, default=b"")
-
-
 def _everything(text: bytes) -> bool:
     return True
 
@@ -89,10 +70,32 @@ def _everything(text: bytes) -> bool:
 def _short_matcher(pattern: bytes, ignore_case: bool) -> Matcher:
     if pattern == b"*":
         return bool
+    if not ignore_case and (plain := _PREFIX.fullmatch(pattern)):  # common, often used once, and `re` compiles slowly
+        return methodcaller("startswith", plain[1]) if plain[2] else partial(eq, pattern)
     fragments: list[list[_Class]] = [[]]
     for _ in _parse(pattern, ignore_case, fragments):
         pass
-    return _compile(fragments, _Regex)
+    return re.compile(_regex(fragments), re.DOTALL).fullmatch
+
+
+def _regex(fragments: list[list[_Class]]) -> bytes:
+    """Returns a regular expression that tries each fragment at most once at each position of the text."""
+    first, *rest = [b"".join(map(_regex_of, classes)) for classes in fragments]
+    if not rest:
+        return first
+    *between, last = rest
+    searches = [b"(?>.*?%b)" % each for each in between[:-1]]  # an atomic group keeps the leftmost match
+    searches += [b".*%b" % each for each in between[-1:]]  # any match will do, and a greedy search is faster
+    return b"%b%b.{%d,}+(?<=%b)" % (first or b"(?=.)", b"".join(searches), len(fragments[-1]), last)
+
+
+def _regex_of(members: _Class) -> bytes:
+    if members == _ANY:
+        return b"."
+    if (byte := _only_members().get(members)) is not None:
+        return re.escape(bytes([byte]))
+    ranges = b"".join(b"\\x%02x-\\x%02x" % (run.start(), run.end() - 1) for run in _MEMBERS.finditer(members))
+    return b"[%b]" % ranges if ranges else b"(?!)"
 
 
 class _LongPattern:
@@ -104,19 +107,19 @@ class _LongPattern:
         self._length_min = 0
         self._matcher: Matcher | None = None
 
-    def matches(self, text: bytes) -> bool:
+    def matches(self, text: bytes) -> object:
         while self._matcher is None:
             if len(text) < self._length_min:
                 return False
             length = next(self._parser, None)
             if length is None:
-                self._matcher = _compile(self._fragments, _ShiftAnd)
+                self._matcher = _compile(self._fragments)
             else:
                 self._length_min += length
         return self._matcher(text)
 
 
-# --- matching ---
+# --- matching long patterns ---
 
 
 class _Fragment(Protocol):
@@ -131,9 +134,8 @@ class _Fragment(Protocol):
         """The position of the first match in `text[start:end]`, or -1."""
 
 
-def _compile(parsed: list[list[_Class]], with_classes: Callable[[list[_Class]], _Fragment]) -> Matcher:
-    """Builds the matcher for a parsed pattern. `with_classes` compiles the fragments that are not literal."""
-    fragments = [_literal(classes) or with_classes(classes) for classes in parsed]
+def _compile(parsed: list[list[_Class]]) -> Matcher:
+    fragments: list[_Fragment] = [_literal(classes) or _ShiftAnd(classes) for classes in parsed]
     first, between, last = fragments[0], fragments[1:-1], fragments[-1]
     if len(fragments) == 1:
         return lambda text: len(text) == first.length and first.matches_at(text, 0)
@@ -180,32 +182,8 @@ def _literal(classes: list[_Class]) -> _Literal | None:
         return None
 
 
-class _Regex:
-    """A non-literal fragment of a short pattern, matched with a regular expression."""
-
-    __slots__ = ("_regex", "length")
-
-    def __init__(self, classes: list[_Class]) -> None:
-        self._regex = re.compile(b"".join(map(_regex_of, classes)), re.DOTALL)
-        self.length = len(classes)
-
-    def matches_at(self, text: bytes, position: int) -> bool:
-        return self._regex.match(text, position) is not None
-
-    def find(self, text: bytes, start: int, end: int) -> int:
-        found = self._regex.search(text, start, end)
-        return found.start() if found else -1
-
-
-def _regex_of(members: _Class) -> bytes:
-    if members == _ANY:
-        return b"."
-    ranges = b"".join(b"\\x%02x-\\x%02x" % (run.start(), run.end() - 1) for run in _MEMBERS.finditer(members))
-    return b"[%b]" % ranges if ranges else b"(?!)"
-
-
 class _ShiftAnd:
-    """A non-literal fragment of a long pattern.
+    """A non-literal fragment.
 
     It is searched with the bit-parallel algorithm of Baeza-Yates and Gonnet ("A New Approach to Text Searching", 1992),
     which reads each byte of the text once.

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import random
 import time
 import tracemalloc
 
 import pytest
 
 from respkv.commands.core import glob
-from respkv.commands.core.glob import key_matcher, matcher, matches, matching_keys
+from respkv.commands.core.glob import key_matcher, matcher, matches
 
 
 @pytest.mark.parametrize(
@@ -51,13 +52,21 @@ from respkv.commands.core.glob import key_matcher, matcher, matches, matching_ke
 @pytest.mark.parametrize("as_long_pattern", [False, True])
 def test_pattern(pattern: bytes, matched: list[bytes], unmatched: list[bytes], as_long_pattern: bool) -> None:
 
-    def is_match(text: bytes) -> bool:
+    def is_match(text: bytes) -> object:
         return glob._LongPattern(pattern, False).matches(text) if as_long_pattern else matches(pattern, text)
 
     assert [text for text in matched if not is_match(text)] == []
     assert [text for text in unmatched if is_match(text)] == []
-    if pattern != b"*":
-        assert matching_keys(pattern, [*([text] for text in matched), unmatched]) == matched
+
+
+def test_short_and_long_patterns_match_alike() -> None:
+    rng = random.Random(0)
+    tokens = [b"a", b"b", b"A", b"*", b"*", b"?", b"[ab]", b"[^a]", b"[]", b"\\", b".", b"\n", b"["]
+    for _ in range(600):
+        pattern, ignore_case = b"".join(rng.choices(tokens, k=rng.randrange(8))), rng.random() < 0.2
+        texts = [bytes(rng.choices(b"aaabbA.\n*", k=rng.randrange(8))) for _ in range(30)]
+        short, long = matcher(pattern, ignore_case), glob._LongPattern(pattern, ignore_case).matches
+        assert list(filter(short, texts)) == list(filter(long, texts)), pattern
 
 
 def test_a_single_star_means_every_key() -> None:
@@ -72,7 +81,15 @@ def test_case_is_ignored_when_asked() -> None:
 
 
 @pytest.mark.parametrize(
-    "pattern", [b"*a" * 200 + b"b", b"*?a" * 100 + b"b", b"*[ab]a" * 100 + b"c*", b"a*" * 2000 + b"b"]
+    "pattern",
+    [
+        b"*a" * 200 + b"b",
+        b"*?a" * 100 + b"b",
+        b"*[ab]a" * 100 + b"c*",
+        b"a*" * 2000 + b"b",
+        b"*a" * 120 + b"b",
+        b"*?a" * 80 + b"b*",
+    ],
 )
 def test_matching_does_not_backtrack(pattern: bytes) -> None:
     started = time.process_time()
