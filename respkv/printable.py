@@ -15,7 +15,7 @@ def printable(value: object) -> str:
     This makes untrusted text, such as keys, client names and another server's errors, safe to print on a terminal.
     """
     text = value.decode(errors="backslashreplace") if isinstance(value, bytes) else str(value)
-    return _UNSAFE.sub(lambda match: ascii(match[0])[1:-1], text)
+    return text if text.isprintable() else _UNSAFE.sub(lambda match: ascii(match[0])[1:-1], text)
 
 
 def counted(count: int, noun: str) -> str:

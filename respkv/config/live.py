@@ -76,6 +76,7 @@ class Live:
         self.changed: set[str] = set()  # the fields of `Config` that have changed since startup
         self.last_set: frozenset[str] = frozenset()  # for guards: the fields of the last `set`, changed or not
         self._remembered: dict[str, str] = {}
+        self._parameters: dict[str, Parameter] | None = None
         self._watchers: list[Callable[[Config], None]] = []
         self._guards: list[Callable[[Config], None]] = []
 
@@ -84,8 +85,11 @@ class Live:
         self._watchers.append(watcher)
         watcher(self.config)
 
-    def parameters(self) -> dict[str, Parameter]:
-        return parameters(self.config, self._remembered)
+    def parameters(self) -> Mapping[str, Parameter]:
+        """Returns the parameters of CONFIG GET. The result is shared until the next change, so do not modify it."""
+        if self._parameters is None:
+            self._parameters = parameters(self.config, self._remembered)
+        return self._parameters
 
     def number(self, name: str) -> int:
         """Returns the current value of a numeric Redis parameter that is not a respkv option, such as `hz`."""
@@ -127,6 +131,6 @@ class Live:
 
         The server uses it for its own changes, such as lowering `maxclients` to fit the limit on open files.
         """
-        self.config = config
+        self.config, self._parameters = config, None
         for watcher in self._watchers:
             watcher(config)

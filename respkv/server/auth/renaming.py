@@ -8,7 +8,8 @@ leader.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
 from typing import Final
 
 from respkv import errors
@@ -73,7 +74,12 @@ def named(names: Renamed, name: bytes) -> Spec | None:
     return find(names.get(first.lower(), first) + bar + child)
 
 
-def callable_specs(names: Renamed) -> list[Spec]:
+def callable_specs(names: Renamed) -> Sequence[Spec]:
     """Returns the command table entries of all commands that are not disabled."""
-    called = set(names.values())
-    return [spec for spec in all_specs() if spec.name.encode() not in names or spec.name.upper().encode() in called]
+    disabled = names.keys() - {name.lower() for name in names.values()}
+    return _specs_without(frozenset(disabled))
+
+
+@cache  # a node has one renaming
+def _specs_without(disabled: frozenset[bytes]) -> Sequence[Spec]:
+    return [spec for spec in all_specs() if spec.name.encode() not in disabled]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import compress
+
 from respkv.keyspace.system import client_key
 from respkv.printable import printable
 from respkv.server.clients.buffers import Buffers
@@ -32,43 +34,21 @@ def line_of(
     names = session.subscriptions.names if session.subscriptions is not None else ((), (), ())
     tracker = session.tracker
     queue = session.transaction
-    fields = {
-        "id": session.id,
-        "addr": printable(session.address),  # may be the path of a Unix socket
-        "laddr": printable(session.local_address),
-        "fd": connection.fd,
-        "name": session.name.decode(),
-        "age": int(now - session.created_at),
-        "idle": int(now - session.last_at),
-        "flags": flags_of(router, connection) or "N",
-        "db": session.database,
-        "sub": len(names[CHANNEL]),
-        "psub": len(names[PATTERN]),
-        "ssub": len(names[SHARD_CHANNEL]),
-        "multi": -1 if queue is None else queue.count,
-        "qbuf": held.query,
-        "qbuf-free": 0,
-        "argv-mem": held.arguments,
-        "multi-mem": held.queued,
-        "rbs": held.replies,
-        "rbp": held.replies,
-        "obl": held.replies,
-        "oll": held.parts,
-        "omem": held.output,
-        "tot-mem": held.total,
-        "events": "rw" if connection.output_bytes else "r",
-        "cmd": last_command,
-        "user": printable(session.user.name),
-        "redir": -1 if tracker is None else tracker.redirect,
-        "resp": session.protocol,
-        "lib-name": session.lib_name.decode(),
-        "lib-ver": session.lib_version.decode(),
-        "watch": len(session.watched),
-        "tot-net-in": session.received_bytes,
-        "tot-net-out": session.sent_bytes,
-        "tot-cmds": session.commands + in_burst,
-    }
-    return " ".join(f"{name}={value}" for name, value in fields.items()).encode()
+    return (
+        f"id={session.id} addr={printable(session.address)} "  # may be the path of a Unix socket
+        f"laddr={printable(session.local_address)} fd={connection.fd} name={session.name.decode()} "
+        f"age={int(now - session.created_at)} idle={int(now - session.last_at)} "
+        f"flags={flags_of(router, connection) or 'N'} db={session.database} "
+        f"sub={len(names[CHANNEL])} psub={len(names[PATTERN])} ssub={len(names[SHARD_CHANNEL])} "
+        f"multi={-1 if queue is None else queue.count} qbuf={held.query} qbuf-free=0 "
+        f"argv-mem={held.arguments} multi-mem={held.queued} "
+        f"rbs={held.replies} rbp={held.replies} obl={held.replies} oll={held.parts} omem={held.output} "
+        f"tot-mem={held.total} events={'rw' if connection.output_bytes else 'r'} cmd={last_command} "
+        f"user={printable(session.user.name)} redir={-1 if tracker is None else tracker.redirect} "
+        f"resp={session.protocol} lib-name={session.lib_name.decode()} lib-ver={session.lib_version.decode()} "
+        f"watch={len(session.watched)} tot-net-in={session.received_bytes} tot-net-out={session.sent_bytes} "
+        f"tot-cmds={session.commands + in_burst}"
+    ).encode()
 
 
 def flags_of(router: SlotRouter, connection: Connection) -> str:
@@ -89,7 +69,7 @@ def flags_of(router: SlotRouter, connection: Connection) -> str:
         "e": session.no_evict,
         "T": session.no_touch,
     }
-    return "".join(letter for letter, on in flags.items() if on)
+    return "".join(compress(flags, flags.values()))
 
 
 def _is_dirty(router: SlotRouter, connection: Connection) -> bool:

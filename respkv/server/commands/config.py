@@ -7,7 +7,6 @@ shown by CONFIG GET, and accepted by CONFIG SET unless the value promises behavi
 
 from __future__ import annotations
 
-import dataclasses
 from functools import partial
 
 import structlog
@@ -48,21 +47,18 @@ container("CONFIG", group="server", since="2.0.0", summary="Read and change the 
     history=("7.0.0 Takes several patterns",),
 )
 def config_get(call: Call, live: Live, access: Access) -> Reply:
-    known = live.parameters()
-    known["requirepass"] = dataclasses.replace(known["requirepass"], value=access.requirepass)
+    known, own = live.parameters(), {"requirepass": access.requirepass}
     if call.session.cluster_view:
-        known["cluster-enabled"] = dataclasses.replace(known["cluster-enabled"], value="yes")
-    found: dict[bytes, bytes] = {}
-    seen: set[str] = set()
+        own["cluster-enabled"] = "yes"
+    spellings: dict[str, bytes] = {}
     for pattern in dict.fromkeys(call.args[2:]):
-        lowered, matches = pattern.lower(), matcher(pattern, ignore_case=True)
-        for name, parameter in known.items():
-            exact = lowered == name.encode()  # an exact name is returned as the client spelled it
-            selected = exact or (name not in HIDDEN and matches(name.encode()))
-            if selected and name not in seen:
-                seen.add(name)
-                found[pattern if exact else name.encode()] = _bytes(parameter.value)
-    return dict(found)
+        if (name := _text(pattern.lower())) in known:  # an exact name is returned as the client spelled it
+            spellings.setdefault(name, pattern)
+        else:
+            for matched in filter(matcher(pattern, ignore_case=True), map(str.encode, known)):
+                if (name := matched.decode()) not in HIDDEN:
+                    spellings.setdefault(name, matched)
+    return {spelling: _bytes(own.get(name, known[name].value)) for name, spelling in spellings.items()}
 
 
 @_config(

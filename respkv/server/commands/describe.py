@@ -29,16 +29,25 @@ _introspection = partial(
 )
 
 
-@cache  # bounded by the table's size; cluster clients request the whole table when they connect
-def _encoded_info(spec: Spec, protocol: int) -> Encoded:
-    return Encoded(encode(describe.info(spec), protocol))
+@cache  # bounded by the table's size; cluster clients and redis-cli request the whole table when they connect
+def _encoded(description: Callable[[Spec], Reply], spec: Spec, protocol: int) -> Encoded:
+    return Encoded(encode(description(spec), protocol))
+
+
+def _described(call: Call, description: Callable[[Spec], Reply], spec: Spec) -> Reply:
+    if call.in_transaction:  # a script cannot convert an encoded reply
+        return description(spec)
+    return _encoded(description, spec, call.session.protocol)
+
+
+@cache
+def _with_children(spec: Spec) -> list[Spec]:
+    return [spec, *describe.children(spec)]
 
 
 @_introspection("COMMAND", arity=-1, summary="Describe all commands", complexity="O(N) for N commands", tips=_ORDER)
 def command_(call: Call, renamed: RenamedCommands) -> Reply:
-    if call.in_transaction:  # a script cannot convert an encoded reply
-        return [describe.info(spec) for spec in callable_specs(renamed)]
-    return [_encoded_info(spec, call.session.protocol) for spec in callable_specs(renamed)]
+    return [_described(call, describe.info, spec) for spec in callable_specs(renamed)]
 
 
 @_introspection("COMMAND|COUNT", arity=2, summary="Count the commands")
@@ -78,7 +87,7 @@ def command_info(call: Call, renamed: RenamedCommands, tunables: Tunables) -> Re
 def command_docs(call: Call, renamed: RenamedCommands) -> Reply:
     names = call.args[2:]
     specs = [named(renamed, name) for name in names] if names else callable_specs(renamed)
-    return {spec.name.encode(): describe.docs(spec) for spec in dict.fromkeys(specs) if spec is not None}
+    return {spec.name.encode(): _described(call, describe.docs, spec) for spec in filter(None, dict.fromkeys(specs))}
 
 
 @_introspection(
@@ -92,7 +101,7 @@ def command_docs(call: Call, renamed: RenamedCommands) -> Reply:
 )
 def command_list(call: Call, renamed: RenamedCommands) -> Reply:
     args = call.args
-    every = [each for spec in callable_specs(renamed) for each in (spec, *describe.children(spec))]
+    every = [each for spec in callable_specs(renamed) for each in _with_children(spec)]
     if len(args) == 2:
         return [spec.name.encode() for spec in every]
     if len(args) != 5 or args[2].upper() != b"FILTERBY":
@@ -101,7 +110,7 @@ def command_list(call: Call, renamed: RenamedCommands) -> Reply:
     return [spec.name.encode() for spec in every if predicate(spec)]
 
 
-def _filter(kind: bytes, value: bytes) -> Callable[[Spec], bool]:
+def _filter(kind: bytes, value: bytes) -> Callable[[Spec], object]:
     if kind == b"MODULE":
         group = GROUP_BY_MODULE.get(value.lower())
         return lambda spec: spec.group == group
