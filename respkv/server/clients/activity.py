@@ -1,78 +1,111 @@
-"""Totals over all clients, at a cost that does not depend on the number of idle ones.
+"""Totals over all clients, at a cost that does not depend on their number.
 
 A client is *quiet* if its buffers cannot change until it sends input, is sent a message, or stops waiting for a key.
 Its last measurement then stays valid. Its connection reports each of those events, which makes it *active* again.
+
+Active clients are measured in turn: a few for each query, and more in the background. With many of them the totals of
+their buffers therefore lag, as in Redis.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from itertools import islice
+from typing import Final, NamedTuple
 
 from respkv.server.clients.buffers import Buffers
 from respkv.server.clients.connection import Connection
 
+QUERY_CLIENTS_MAX: Final = 8
+SWEEP_CLIENTS_MAX: Final = 500
+
 
 class Totals(NamedTuple):
-    """The buffers of all clients, and the number of clients that wait for a key."""
+    """The buffers of one client or of all."""
 
     buffer_bytes: int
     largest_input_bytes: int
     largest_output_bytes: int
-    blocked: int
+
+
+_EMPTY: Final = Totals(0, 0, 0)
 
 
 class ClientActivity:
-    """Divides a node's clients into active and quiet ones. `measure` returns the buffers of the given clients."""
+    """Divides a node's clients into active and quiet ones. `measure` returns the buffers of the given clients.
+
+    Attributes:
+        blocked: the clients that wait for a key.
+    """
 
     def __init__(self, measure: Callable[[Iterable[Connection]], list[Buffers]]) -> None:
+        self.blocked: set[Connection] = set()
         self._measure = measure
-        self._active: dict[Connection, None] = {}
-        self._recent: dict[Connection, None] = {}
-        self._quiet: dict[Connection, Totals] = {}
-        self._quiet_counts: Counter[Totals] = Counter()  # most quiet clients have the same figures
+        self._active: dict[Connection, None] = {}  # in the order in which they will be measured
+        self._measured: dict[Connection, None] = {}
+        self._figures: dict[Connection, Totals] = {}  # as last measured
+        self._buffer_bytes = 0
+        self._input_counts: Counter[int] = Counter()  # by size: most clients have the same
+        self._output_counts: Counter[int] = Counter()
 
     def activate(self, connection: Connection) -> None:
-        """Adds a new client, or makes a quiet one active."""
-        self.forget(connection)
-        self._active[connection] = self._recent[connection] = None
+        """Adds a new client, or makes a quiet one active. Also call it when a client starts or stops waiting."""
+        if connection.transport is None:  # it has been forgotten
+            return
+        connection.is_quiet = False
+        self._active[connection] = None
+        if connection.blocked is None:
+            self.blocked.discard(connection)
+        else:
+            self.blocked.add(connection)
 
     def forget(self, connection: Connection) -> None:
         connection.is_quiet = False
+        self.blocked.discard(connection)
         self._active.pop(connection, None)
-        self._recent.pop(connection, None)
-        if (figures := self._quiet.pop(connection, None)) is not None:
-            self._quiet_counts[figures] -= 1
-            if not self._quiet_counts[figures]:
-                del self._quiet_counts[figures]
+        self._measured.pop(connection, None)
+        self._record(connection, _EMPTY)
+        del self._figures[connection]
 
     def totals(self) -> Totals:
-        counts = Counter(self.measure_active().values()) + self._quiet_counts
-        return Totals(
-            sum(each.buffer_bytes * count for each, count in counts.items()),
-            max((each.largest_input_bytes for each in counts), default=0),
-            max((each.largest_output_bytes for each in counts), default=0),
-            sum(each.blocked * count for each, count in counts.items()),
-        )
+        """The totals of each client's last measurement."""
+        return Totals(self._buffer_bytes, max(self._input_counts, default=0), max(self._output_counts, default=0))
 
-    def measure_active(self) -> dict[Connection, Totals]:
-        """Sets aside the clients that have become quiet, and returns the figures of each of the others."""
-        active = {}
-        for connection, held in zip(self._active, self._measure(self._active), strict=True):
-            blocked = int(connection.blocked is not None)
-            figures = Totals(held.total, held.query + held.arguments, held.replies + held.output, blocked)
-            has_commands = connection.chunk or connection.is_parked or (connection.flow.backlog and not blocked)
-            if has_commands or figures.largest_output_bytes or len(connection.reply_queue) > blocked:
-                active[connection] = figures
+    def measure(self, clients_max: int | None = QUERY_CLIENTS_MAX) -> list[Connection]:
+        """Measures the next active clients, or all for None. Returns those that have not become quiet."""
+        chosen, active = list(islice(self._active, clients_max)), []
+        for connection, held in zip(chosen, self._measure(chosen), strict=True):
+            del self._active[connection]
+            self._measured[connection] = None
+            output_bytes, is_blocked = held.replies + held.output, connection in self.blocked
+            self._record(connection, Totals(held.total, held.query + held.arguments, output_bytes))
+            has_commands = connection.chunk or connection.is_parked or (connection.flow.backlog and not is_blocked)
+            if has_commands or output_bytes or len(connection.reply_queue) > is_blocked:
+                self._active[connection] = None
+                active.append(connection)
             else:
                 connection.is_quiet = True
-                self._quiet[connection] = figures
-                self._quiet_counts[figures] += 1
-        self._active = dict.fromkeys(active)
         return active
 
-    def take_recent(self) -> Iterable[Connection]:
-        """Returns the clients that have been active since the previous call."""
-        recent, self._recent = self._recent, dict.fromkeys(self.measure_active())
-        return recent
+    def take_measured(self) -> Iterable[Connection]:
+        """Returns the clients that have been measured since the previous call."""
+        measured, self._measured = self._measured, {}
+        return measured
+
+    def _record(self, connection: Connection, new: Totals) -> None:
+        old, self._figures[connection] = self._figures.get(connection, _EMPTY), new
+        if new != old:
+            self._buffer_bytes += new.buffer_bytes - old.buffer_bytes
+            _replace(self._input_counts, old.largest_input_bytes, new.largest_input_bytes)
+            _replace(self._output_counts, old.largest_output_bytes, new.largest_output_bytes)
+
+
+def _replace(counts: Counter[int], old_bytes: int, new_bytes: int) -> None:
+    """Replaces one size in `counts`, which omits 0."""
+    if new_bytes:
+        counts[new_bytes] += 1
+    if old_bytes:
+        counts[old_bytes] -= 1
+        if not counts[old_bytes]:
+            del counts[old_bytes]

@@ -12,7 +12,7 @@ from typing import Final
 
 from respkv.commands.core.table import command
 from respkv.commands.keys import introspect  # noqa: F401 - declares MEMORY itself
-from respkv.keyspace.system import DATABASES_MAX, buckets_of
+from respkv.keyspace.system import buckets_of
 from respkv.peers.peers import Peers
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.clients.registry import ClientRegistry
@@ -20,7 +20,7 @@ from respkv.server.commands.containers import declare_help
 from respkv.server.dispatch.call import Call
 from respkv.server.host.memory import process_memory
 from respkv.server.host.process import ProcessInfo
-from respkv.server.host.replicas import LocalReplicas
+from respkv.server.host.replicas import LocalReplicas, used_databases
 from respkv.storage.engine import Statistics
 from respkv.system import platform
 
@@ -45,6 +45,7 @@ def memory_stats(
     used, keys = memory.used, sum(len(replica.engine) for replica in replicas)
     main = sum(replica.engine.index_bytes() for replica in replicas)
     expires = sum(replica.engine.expiry_index_bytes for replica in replicas)
+    clients.activity.measure()
     client_bytes = clients.activity.totals().buffer_bytes
     links = sum(link.waiting_bytes for link in peers.links.values())
     overhead = process.startup_bytes + main + expires + client_bytes + links
@@ -85,22 +86,19 @@ def memory_stats(
 def _databases(replicas: LocalReplicas) -> dict[bytes, Reply]:
     """Returns the `db.N` fields of MEMORY STATS: the size of the key and expiry indexes of each non-empty database."""
     found: dict[bytes, Reply] = {}
-    for number in range(DATABASES_MAX):
-        main = expires = keys = 0
+    for number in used_databases(replicas):
+        main = expires = 0
         for replica in replicas:
             buckets = buckets_of(number)
             engine: Statistics = replica.engine
-            keys += engine.key_count(buckets)
             main += engine.index_bytes(buckets)
-            expiring, _ = replica.machine.db.database(number).keys.expiry_figures()
-            if expiring:  # `expiry_index_bytes` visits every slot
+            if expiring := engine.expiring_count_in(buckets):
                 expires += engine.expiry_index_bytes * expiring // engine.expiring_count
-        if keys:
-            found[b"db.%d" % number] = {
-                b"overhead.hashtable.main": main,
-                b"overhead.hashtable.expires": expires,
-                b"overhead.hashtable.slot-to-keys": 0,
-            }
+        found[b"db.%d" % number] = {
+            b"overhead.hashtable.main": main,
+            b"overhead.hashtable.expires": expires,
+            b"overhead.hashtable.slot-to-keys": 0,
+        }
     return found
 
 
@@ -113,6 +111,7 @@ def memory_doctor(call: Call, clients: ClientRegistry) -> Reply:
             "Peak memory: this node's peak usage was more than 150% of its current usage. Retained memory is reused "
             "when needed; MEMORY PURGE releases as much of it as possible."
         )
+    clients.activity.measure()
     if clients.activity.totals().buffer_bytes > _CLIENT_BYTES * max(1, len(clients)):
         found.append(
             "Big client buffers: clients use more than 200K each on average. CLIENT LIST shows which of them send "

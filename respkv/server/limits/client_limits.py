@@ -41,13 +41,15 @@ class ClientLimits:
         self._reply_memory.poll()
         if self._soft.soft_bytes and self._soft.soft_s:
             self._close_slow_clients()
-        if self._total_limit_bytes and self._clients.activity.totals().buffer_bytes > self._total_limit_bytes:
-            self._evict()
+        if self._total_limit_bytes:
+            self._clients.activity.measure(None)
+            if self._clients.activity.totals().buffer_bytes > self._total_limit_bytes:
+                self._evict()
 
     def _close_slow_clients(self) -> None:
         """Closes clients that were above their soft limit for too long."""
         now, over = self._clients.clock.now(), {}
-        for connection in self._clients.activity.measure_active():
+        for connection in self._clients.activity.measure(None):
             if connection.output_bytes <= self._soft.soft_bytes:
                 continue
             client_id = connection.session.id

@@ -17,9 +17,9 @@ from collections import Counter
 from functools import cache
 from typing import Any, Final
 
-from respkv.keyspace.system import DATABASES_MAX
 from respkv.search import libraries
 from respkv.server.host.memory import process_memory, usable_bytes
+from respkv.server.host.replicas import used_databases
 from respkv.server.metrics.sources import MetricSources
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 from respkv.storage.engine import Statistics
@@ -81,7 +81,7 @@ def clients(sources: MetricSources) -> Fields:
         "maxclients": sources.config.config.maxclients,
         "client_recent_max_input_buffer": totals.largest_input_bytes,
         "client_recent_max_output_buffer": totals.largest_output_bytes,
-        "blocked_clients": totals.blocked + sources.acks.waiting + len(sources.pause.held),
+        "blocked_clients": len(sources.clients.activity.blocked) + sources.acks.waiting + len(sources.pause.held),
         "tracking_clients": len(sources.tracking.trackers),
         "clients_in_timeout_table": 0,
     }
@@ -381,7 +381,7 @@ def keyspace(sources: MetricSources, *, cluster_view: bool) -> Fields:
     for replica in replicas:
         replica.machine.update_read_time()
     found: Fields = {}
-    for number in range(DATABASES_MAX):
+    for number in used_databases(replicas):
         held = [replica.machine.db.database(number).keys for replica in replicas]
         count = sum(keys.estimate_count() for keys in held)
         if count:

@@ -1,7 +1,7 @@
 """Network traffic to and from clients and peers.
 
-Each client's session counts its bytes, and only those of recently active clients are read. Peer links count their own
-traffic.
+Each client's session counts its bytes, which are added up whenever the client is measured
+(`respkv.server.clients.activity`). Peer links count their own traffic.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from respkv.peers.peers import Peers
-from respkv.server.clients.activity import ClientActivity
+from respkv.server.clients.activity import QUERY_CLIENTS_MAX, SWEEP_CLIENTS_MAX, ClientActivity
 from respkv.server.clients.connection import Connection
 from respkv.system.clock import Clock
 
@@ -61,17 +61,22 @@ class Traffic:
         """Returns the bytes since startup or the last `reset`. The counts are refreshed at most once per second."""
         now = self._now()
         if (elapsed_s := now - self._read_at) >= _REFRESH_S:
-            before, self._total, self._read_at = self._total, self._read(), now
+            before, self._total, self._read_at = self._total, self._read(QUERY_CLIENTS_MAX), now
             changes = (new - old for old, new in zip(before, self._total, strict=True))
             self.kib_per_s = Flow(*(change / elapsed_s / 1024 for change in changes))
         return Flow(*(now - then for now, then in zip(self._total, self._baseline, strict=True)))
 
-    def _read(self) -> Flow:
-        counts = self._peers.counts
-        for connection in self._clients.take_recent():
+    def sweep(self, clients_max: int | None = SWEEP_CLIENTS_MAX) -> None:
+        """Measures the next active clients, and adds their traffic."""
+        self._clients.measure(clients_max)
+        for connection in self._clients.take_measured():
             self._count(connection)
+
+    def _read(self, clients_max: int | None) -> Flow:
+        self.sweep(clients_max)
+        counts = self._peers.counts
         return Flow(self._received_bytes, self._sent_bytes, counts.received_bytes, counts.sent_bytes)
 
     def reset(self) -> None:
-        self._baseline = self._total = self._read()
+        self._baseline = self._total = self._read(None)
         self._read_at = self._now()

@@ -6,11 +6,14 @@ import gc
 import weakref
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from respkv.node import core
 from respkv.raft.segment import scan
+from respkv.server.clients import registry
+from respkv.server.clients.activity import QUERY_CLIENTS_MAX
 from respkv.server.clients.connection import Connection
 from respkv.server.metrics.stats import ERROR_CODES_MAX
 from respkv.shard.state.scripts import UNSTORED_BYTES_MAX
@@ -67,6 +70,28 @@ def test_info_notices_each_change_of_a_quiet_client(sim: Sim) -> None:
     writer.send("DISCARD")
     sim.run(0.1)
     assert figure(sim, "mem_clients_normal") < 100
+
+
+def test_info_measures_few_of_many_working_clients(sim: Sim, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registry, "measure", measure := Mock(wraps=registry.measure))
+    clients = [sim.send("a", "PING") for _ in range(60)]
+    sim.run(1.1)
+    received_bytes = figure(sim, "total_net_input_bytes")
+    for client in clients[:-2]:
+        client.send("PING")
+    clients[-2].send("BLPOP jobs 0")
+    clients[-1].socket.sendall(b"*2\r\n$4\r\nECHO\r\n$9000\r\n" + bytes(3000))
+    sim.run(0.01)
+    measure.reset_mock()
+    assert figure(sim, "blocked_clients") == 1  # this one never lags
+    assert measure.call_count <= 2 * QUERY_CLIENTS_MAX
+    sim.run(1.1)
+    found = sim.info("a")
+    assert int(found["client_recent_max_input_buffer"]) // 1000 == 3
+    assert int(found["total_net_input_bytes"]) > received_bytes + 3000 + 58 * len("*1..$4..PING..")
+    clients[-2].socket.close()
+    sim.run(0.01)
+    assert figure(sim, "blocked_clients") == 0
 
 
 def test_timeout_counts_from_the_last_command_of_each_client(sim: Sim) -> None:
