@@ -14,7 +14,6 @@ from respkv.server.clients.activity import ClientActivity
 from respkv.server.clients.buffers import Buffers, measure
 from respkv.server.clients.capacity import ClientCapacity, ProbeResponse
 from respkv.server.clients.connection import Connection
-from respkv.server.clients.departures import Departures
 from respkv.server.clients.pops import awaits_pop
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.clients.sockets import keep_alive
@@ -35,6 +34,7 @@ class ClientRegistry(Mapping[int, Connection]):
 
     Args:
         message_bytes: returns the size of a client's unsent push messages.
+        on_departure: handles a client that has closed its side while it has unfinished commands.
         on_unsubscribe: ends a client's subscriptions, tracking and monitoring.
         on_remove: releases the other resources of a client that has disconnected.
         probe_response: answers a health probe when `maxclients` is reached.
@@ -53,17 +53,18 @@ class ClientRegistry(Mapping[int, Connection]):
         message_bytes: Callable[[Connection], int],
         clock: Clock,
         *,
+        on_departure: Callable[[Connection], None],
         on_unsubscribe: Callable[[Connection], None],
         on_remove: Callable[[Connection], None],
         probe_response: ProbeResponse,
     ) -> None:
         self.clock = clock
         self.slow_path_reasons = self.in_cluster_view = 0
+        self._on_departure = on_departure
         self._on_unsubscribe = on_unsubscribe
         self._on_remove = on_remove
         self._connections: dict[int, Connection] = {}
         self.capacity = ClientCapacity(config, self._connections, clock, probe_response)
-        self.departures = Departures(config, clock)
         self._config = config
         self._stats = stats
         self._writer = writer
@@ -110,7 +111,7 @@ class ClientRegistry(Mapping[int, Connection]):
     def end_input(self, connection: Connection) -> None:
         """Handles a client that has closed its side, or whose connection is lost."""
         if connection.reply_queue or connection.flow.backlog:
-            self.departures.add(connection)
+            self._on_departure(connection)
 
     def unsubscribe(self, connection: Connection) -> None:
         """Stops all push messages to a client that has disconnected, has lost its permissions or has sent RESET."""

@@ -23,7 +23,7 @@ EXPECTS_DEBUGGER: Final = 1 << 12  # its scripts are refused
 SESSION_REASONS: Final = UNAUTHENTICATED | SUBSCRIBED | MUTED | IN_TRANSACTION | EXPECTS_DEBUGGER
 
 DROPPED: Final = 1 << 16  # see `Connection.drops_commands`
-DEPARTED: Final = 1 << 17  # its burst may name a key of a departure (`respkv.server.clients.departures`)
+FENCED: Final = 1 << 17  # a write fence may cover its burst (`respkv.server.dispatch.fences`)
 
 
 def session_reasons(session: Session) -> int:

@@ -129,7 +129,7 @@ class GapDetector(Service):
 
     def _report_timeouts(self) -> None:
         """Reports a gap once a transaction can no longer commit, so that subscribers resynchronize after it."""
-        for connection in [each for each in self._timed_out if not self._handles[0].fences.has_late_write(each)]:
+        for connection in [each for each in self._timed_out if not each.session.late_batches]:
             self._timed_out.remove(connection)
             self._count_owed(-1, has_gap=True)
 

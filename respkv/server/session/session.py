@@ -32,10 +32,10 @@ class Session:
     # An instance with over 30 attributes would otherwise get a dictionary of its own, which is larger and slower.
     __slots__ = (
         "address", "authenticated", "blocked", "cluster_view", "commands", "created_at", "database", "expects_debugger",
-        "id", "is_tls", "is_unix", "known_masters", "last_args", "last_at", "lib_name", "lib_version", "local_address",
-        "logged_in", "map_generation", "monitors", "name", "no_evict", "no_touch", "opened_generation", "protocol",
-        "readonly", "received_bytes", "refused_generation", "replconf", "reply_mode", "sent_bytes", "subscriptions",
-        "tracker", "transaction", "user", "watched",
+        "id", "is_tls", "is_unix", "known_masters", "last_args", "last_at", "late_batches", "lib_name", "lib_version",
+        "local_address", "logged_in", "map_generation", "monitors", "name", "no_evict", "no_touch", "opened_generation",
+        "protocol", "readonly", "received_bytes", "refused_generation", "replconf", "reply_mode", "sent_bytes",
+        "subscriptions", "tracker", "transaction", "user", "watched",
     )  # fmt: skip
 
     def __init__(self, *, cluster_view: bool, user: User, authenticated: bool, client_id: int | None = None) -> None:
@@ -48,6 +48,7 @@ class Session:
         self.last_args: Sequence[bytes] = ()  # the leading arguments of the last command
         self.commands = 0  # executed or submitted, before the current burst
         self.received_bytes = self.sent_bytes = 0
+        self.late_batches = 0  # those with its writes that have timed out and may still be applied
         self.lib_name = b""
         self.lib_version = b""
         self.subscriptions: Subscriptions | None = None

@@ -26,7 +26,7 @@ def rewrite(sim, first, second, leader, end, *, is_pooled=False):
     assert not any(isinstance(outcome, str) for outcome in wire.outcomes())
     sim.run(0.5)
     assert sim.call("b", f"GET {client.key}") == b"new"
-    assert not sim["c"].server.clients.departures.keys
+    assert not sim["c"].server.fences.raised
 
 
 @pytest.mark.slow
@@ -98,7 +98,7 @@ def test_a_backlog_behind_an_endless_wait_holds_nobody_for_long():
         first.socket.shutdown(0)
         sim.run(0.1)
         assert sim.call("c", "SET key new") == b"OK"
-        assert not sim["c"].server.clients.departures.keys
+        assert not sim["c"].server.fences.raised
 
 
 def test_other_keys_stay_on_the_batched_route():

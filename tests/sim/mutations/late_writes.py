@@ -1,13 +1,13 @@
-"""Planted bugs in the fence after a timeout (`respkv.shard.pipeline.fences`), and in the logging of popped elements."""
+"""Planted bugs in write fences (`respkv.server.dispatch.fences`), and in the logging of popped elements."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from respkv.reply import RespError
-from respkv.server.clients.departures import Departures
-from respkv.shard.pipeline import batch_runner, fences, overdue, proposer
-from respkv.shard.pipeline.fences import Fences
+from respkv.server.dispatch.fences import Fences
+from respkv.server.dispatch.unfinished_writes import LateWrites
+from respkv.shard.pipeline import batch_runner, overdue, proposer
 from tests.sim.mutations.planting import Replace, mutation, wrap
 from tests.sim.parameters import FAULTS, LARGE_VALUES, Parameters
 
@@ -24,7 +24,7 @@ def _only(*names: str) -> dict[str, float]:
 
 @mutation("a timeout raises no fence")
 def late_write_not_fenced(replace: Replace) -> None:
-    replace(Fences, "raise_for", lambda *_: None)
+    replace(Fences, "raise_for_timeout", lambda *_: None)
 
 
 @mutation("the same, with a frozen leader", seed=5, **_CALM, tasks=("overwriter",) * 8, faults=_only("pause"))
@@ -34,22 +34,14 @@ def write_to_frozen_leader_not_fenced(replace: Replace) -> None:
 
 @mutation("a fence stops only the connection that got the timeout")
 def other_connections_not_fenced(replace: Replace) -> None:
-    replace(fences, "_overlap", lambda *_: False)
+    replace(Fences, "_first_fence", lambda *_: None)
 
 
 @mutation("a barrier that has failed lifts the fences")
 def fence_lifted_by_an_error(replace: Replace) -> None:
-    @wrap(replace, Fences, "_on_barrier")
+    @wrap(replace, LateWrites, "_on_barrier")
     def on_barrier(original: Any, *args: Any) -> None:
         original(*(None if isinstance(each, RespError) else each for each in args))
-
-
-@mutation("a barrier lifts the fences that were raised after it was submitted")
-def fence_lifted_by_an_earlier_barrier(replace: Replace) -> None:
-    @wrap(replace, Fences, "_on_barrier")
-    def on_barrier(original: Any, self: Fences, shard: int, fence: Any, reply: Any) -> None:
-        fence.has_grown = False
-        original(self, shard, fence, reply)
 
 
 @mutation("the log lacks the replies to a batch if they exceed a chunk")
@@ -97,4 +89,4 @@ def pop_times_out(replace: Replace) -> None:
     faults=_only("stalled link"),
 )
 def departure_ignored(replace: Replace) -> None:
-    replace(Departures, "add", lambda *_: None)
+    replace(Fences, "raise_for_departure", lambda *_: None)

@@ -28,8 +28,8 @@ def merged_pipeline_overtaken(replace: Replace) -> None:
     @wrap(replace, MergedPipeline, "start")
     def start(original: Callable[..., None], self: MergedPipeline) -> None:
         original(self)
-        self._batch.connection.flow.clear(HELD)
-        self._batch.handles += self._route.router.owning_handles[:1]
+        self._call.connection.flow.clear(HELD)
+        self._call.batch.handles += self._route.router.owning_handles[:1]
 
 
 @mutation("after a rollback, a script runs ahead of the commands before it", seed=5, **_PIPELINES)

@@ -129,7 +129,7 @@ class World:
         self.writer = Writer(self.stats, self.wake)
         order = Order(self.router, lambda: False, lambda _args: False)
         order.ordered_pipelines = False
-        cross_shard, general = Mock(router=self.router), Mock(departures=Mock(keys=set()))
+        cross_shard, general = Mock(router=self.router), Mock(fences=Mock(raised=set()))
         batched = BatchedRoute(cross_shard, order, Mock(), self.timekeeper, ())
         self.runner = CommandRunner(
             batched,

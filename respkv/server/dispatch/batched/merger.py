@@ -10,13 +10,15 @@ behind each message that its keyspace events could overtake. The next commands a
 | leading reads that would wait at a change of shard           | those, in a read without locks  |
 | on their first shard, a script or a write behind a message   | those, on that shard            |
 
+The departures that wait in a line (`respkv.server.dispatch.fences`) are merged whatever their commands are.
+
 A command that would be refused ends the merged pipeline, and the general route then produces the error.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import dropwhile, takewhile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, dropwhile, takewhile
 from typing import Final
 
 from respkv.commands.core.table import COMMANDS, Spec, resolve, spec_keys
@@ -30,7 +32,7 @@ from respkv.resp.encoder import OK, encode
 from respkv.server.auth.renaming import Renamed, original
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
-from respkv.server.clients.slow_path import MISS_EVENTS, MONITORED, MUTED, RENAMED, TIMED
+from respkv.server.clients.slow_path import FENCED, IN_TRANSACTION, MISS_EVENTS, MONITORED, MUTED, RENAMED, TIMED
 from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.route import BatchedRoute
 from respkv.server.dispatch.cross_shard.merged import MergedPipeline, Unit
@@ -43,12 +45,14 @@ from respkv.server.dispatch.scope import check_databases, check_sort_patterns
 from respkv.server.limits.standby import StandbyGuard
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.session.request import Request
-from respkv.server.session.session import REPLY_SKIP
+from respkv.server.session.session import REPLY_SKIP, Session
+from respkv.server.session.transaction import Transaction
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.state.scripts import runs_scripts
 
 _MERGED_SLOW_PATHS: Final = MONITORED | MISS_EVENTS | RENAMED | TIMED | MUTED
+_LINE_COMMANDS_MAX: Final = 512  # as in a burst
 _UNITS_SINCE_PROTOCOL: Final = 5  # an older leader treats only single-shard commands as units
 _QUEUED: Final = encode(QUEUED, 2)
 
@@ -108,19 +112,65 @@ class Merger:
             return first + 1
         candidates = list(self._compatible(self._units(batch, resolved)))
         if len(units := self._choose(connection, candidates)) > 1:
-            self._accept(batch, units)
-            MergedPipeline(
-                batch, units, self._cross_shard, self._order, self._hooks, self._handlers, self._timekeeper
-            ).start()
+            self._accept(units)
+            self._start(units)
         return candidates[-1].token + 1 if candidates else first + 1
 
+    def merge_line(self, line: Iterable[Connection]) -> list[Connection]:
+        """Submits the backlogs of the leading connections of `line` together. Returns those, if there are several."""
+        units = list(self._compatible(self._units_of_line(line)))
+        batches = dict.fromkeys(unit.batch for unit in units)
+        if len(batches) < 2:
+            return []
+        self._accept(units)
+        for batch in batches:
+            connection = batch.connection
+            connection.session.commands += len(batch.replies)
+            del connection.flow.backlog[: len(batch.replies)]
+            connection.session.end_transaction()
+            connection.update_slow_path()
+        self._start(units)
+        for batch in batches:
+            batch.connection.enqueue(batch)
+        return [batch.connection for batch in batches]
+
+    def _start(self, units: list[Unit]) -> None:
+        MergedPipeline(units, self._cross_shard, self._order, self._hooks, self._handlers, self._timekeeper).start()
+
     # -- which commands can be merged
+
+    def _units_of_line(self, line: Iterable[Connection]) -> Iterator[Unit]:
+        """Yields the units of idle clients with alike sessions, up to one that cannot be merged completely."""
+        commands_left, bytes_left = _LINE_COMMANDS_MAX, self._router.handles[0].tunables.large_value_bytes
+        first: Session | None = None
+        for connection in line:
+            session, backlog = connection.session, connection.flow.backlog
+            first = first or session
+            has_other_reasons = connection.slow_path_reasons & ~(_MERGED_SLOW_PATHS | FENCED | IN_TRANSACTION)
+            if connection.reply_queue or has_other_reasons or bytes_left <= 0 or not _is_like(session, first):
+                return
+            batch = PipelineBatch(connection, 0, [], backlog[:commands_left])
+            units = list(self._units(batch, self._route.resolve(batch.commands)))
+            if not units or (session.cluster_view and not self._has_one_slot(session, units)):
+                return
+            yield from units
+            if any(args[0].lower() != b"quit" for args in backlog[units[-1].token + 1 :]):
+                return
+            commands_left -= len(batch.commands)
+            bytes_left -= sum(len(word) for unit in units for request in unit.requests for word in request.args)
+
+    def _has_one_slot(self, session: Session, units: list[Unit]) -> bool:
+        """Whether a client of the cluster view would get neither MOVED nor CROSSSLOT."""
+        keys = [spec_keys(each.spec, each.args) for unit in units for each in unit.requests if each.spec.kind == "data"]
+        return bool(keys) and all(keys) and self._router.sole_owner(session, [*chain(*keys)]) is not None
 
     def _units(self, batch: PipelineBatch, resolved: Sequence[KeyedCommand | None]) -> Iterator[Unit]:
         """Yields the next units, until one cannot be merged or they are large."""
         connection, session = batch.connection, batch.connection.session
         bytes_left = self._router.handles[0].tunables.large_value_bytes
         block: Unit | None = None
+        if session.transaction is not None and (block := self._open_block(batch, session.transaction)) is None:
+            return
         for token in range(len(batch.replies), len(resolved)):
             args = batch.commands[token]
             bytes_left -= sum(map(len, args))
@@ -131,7 +181,7 @@ class Merger:
             if request.spec.name == "multi":
                 if block is not None or session.watched:
                     return
-                block = Unit(token, [], set(), enclosing=[request])
+                block = Unit(batch, token, [], set(), enclosing=[request])
             elif request.spec.name == "exec":
                 if block is None:
                     return
@@ -140,10 +190,19 @@ class Merger:
                 yield block
                 block = None
             elif block is None:
-                yield Unit(token, [request], shards)
+                yield Unit(batch, token, [request], shards)
             else:
                 block.requests.append(request)
                 block.shards |= shards
+
+    def _open_block(self, batch: PipelineBatch, transaction: Transaction) -> Unit | None:
+        """Returns the start of a unit for the commands that the client has queued, or None if they cannot be merged."""
+        block = Unit(batch, 0, list(transaction.requests), set())
+        for request in block.requests:
+            if (routed := self._checked(batch.connection, request, is_queued=True)) is None:
+                return None
+            block.shards |= routed[1]
+        return None if transaction.aborted else block
 
     def _routed(
         self, connection: Connection, command: KeyedCommand | None, args: list[bytes], *, is_queued: bool
@@ -152,10 +211,15 @@ class Merger:
         is_plain = command is not None and not command.is_script
         if command is not None and is_plain and (handle := self._route.target(connection, command, args)):
             return Request(command.spec, args), {handle}
-        session = connection.session
         try:
             args = original(self._renamed, args)
-            request = Request(resolve(args), args)
+            return self._checked(connection, Request(resolve(args), args), is_queued=is_queued)
+        except RespError:
+            return None
+
+    def _checked(self, connection: Connection, request: Request, *, is_queued: bool) -> _Routed | None:
+        session, args = connection.session, request.args
+        try:
             if session.tracker is not None and session.tracker.caching:  # only the general route ends that
                 return None
             if not (session.user.everything or session.user.check(request.spec, args, session.database) is None):
@@ -230,13 +294,14 @@ class Merger:
             return units
         return units if self._order.orders_messages(connection.session) and _writes_after_message(units) else []
 
-    def _accept(self, batch: PipelineBatch, units: list[Unit]) -> None:
+    def _accept(self, units: list[Unit]) -> None:
         """Does for the commands what either route does before it submits them."""
-        connection, session, hooks = batch.connection, batch.connection.session, self._hooks
-        counts, has_hooks = self._timekeeper.stats.batched, connection.slow_path_reasons or session.tracker is not None
+        hooks, counts = self._hooks, self._timekeeper.stats.batched
         for unit in units:
-            if has_hooks:
-                for request in (*unit.enclosing[:1], *unit.requests, *unit.enclosing[1:]):
+            connection = unit.batch.connection
+            session = connection.session
+            if connection.slow_path_reasons or session.tracker is not None:
+                for request in (*unit.enclosing[:-1], *unit.requests, *unit.enclosing[-1:]):
                     hooks.track_keys(session, request)
                     hooks.show(session, request.spec, request.args)
             for request in unit.enclosing or unit.requests:  # queued commands count once they have run
@@ -244,7 +309,15 @@ class Merger:
             for request in unit.requests:
                 if request.args[0] not in COMMANDS:  # shards look names up without folding case
                     request.args[0] = request.args[0].upper()
-            batch.replies += [OK, *[_QUEUED] * len(unit.requests), b""] if unit.enclosing else [b""]
+            unit.batch.replies += [OK, *[_QUEUED] * len(unit.requests), b""] if len(unit.enclosing) == 2 else [b""]
+
+
+def _is_like(session: Session, first: Session) -> bool:
+    """Whether a client's commands have the same effect if they are submitted as those of `first`."""
+    if session.watched or session.tracker is not None or session.subscriptions is not None:
+        return False
+    is_same = session.user is first.user and session.database == first.database
+    return is_same and session.cluster_view == first.cluster_view and session.reply_mode != REPLY_SKIP
 
 
 def _blocks(spec: Spec, args: list[bytes]) -> bool:

@@ -2,7 +2,8 @@
 
 Such a *merged pipeline* is one transaction, on its shard if it has only one and otherwise in a round. It consists of
 *units*: single commands, and the commands from MULTI to EXEC. Each unit gets the reply that it would get alone, and the
-connection's later commands wait for the last.
+connection's later commands wait for the last. The writes of several clients that have gone may form one merged
+pipeline too (`respkv.server.dispatch.fences`). It is submitted as the last client's.
 
 | the transaction                                       | then                                                        |
 | ----------------------------------------------------- | ----------------------------------------------------------- |
@@ -10,7 +11,7 @@ connection's later commands wait for the last.
 | is rolled back, because a script needs another shard  | the units before it are submitted again, and then the rest  |
 | is rolled back, because a script was killed           | the same, but that script's unit gets the error             |
 | gets TIMEOUT, or a shard is unavailable               | all remaining units get that error                          |
-| is refused otherwise, as by a write fence or for OOM  | it is halved, until the error concerns a single unit        |
+| is refused otherwise, as for OOM                      | it is halved, until the error concerns a single unit        |
 
 Each submission waits for CLIENT PAUSE, and for the client to read its replies. If the client has gone, the remaining
 units are treated like its backlog (`respkv.server.clients.departed`).
@@ -20,7 +21,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from itertools import accumulate
+from itertools import accumulate, groupby
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -29,6 +31,7 @@ from respkv import errors
 from respkv.commands.core.table import COMMANDS
 from respkv.reply import Reply, RespError
 from respkv.server.clients.batches import PipelineBatch
+from respkv.server.clients.connection import Connection
 from respkv.server.clients.departed import commands_to_finish
 from respkv.server.clients.flow_control import HELD, READ_AHEAD_COMMANDS
 from respkv.server.dispatch.call import Call, Later
@@ -56,11 +59,12 @@ class Unit(msgspec.Struct, eq=False):
     """A command, or those from MULTI to EXEC.
 
     Attributes:
-        token: the index of its reply in the pipeline batch.
+        token: the index of its reply in `batch`.
         shards: those that it is expected to use.
-        enclosing: its MULTI and EXEC, if any. They are not among `requests`.
+        enclosing: its MULTI and EXEC, as far as they are in `batch`. They are not among `requests`.
     """
 
+    batch: PipelineBatch
     token: int
     requests: list[Request]
     shards: set[ShardHandle]
@@ -94,11 +98,10 @@ class Unit(msgspec.Struct, eq=False):
 
 
 class MergedPipeline:
-    """Submits `units`, which are the last commands of `batch`, until each has its reply."""
+    """Submits `units`, which are the last commands of their batches, until each has its reply."""
 
     def __init__(
         self,
-        batch: PipelineBatch,
         units: list[Unit],
         route: CrossShardRoute,
         order: Order,
@@ -106,10 +109,10 @@ class MergedPipeline:
         handlers: Handlers,
         timekeeper: Timekeeper,
     ) -> None:
-        last = (units[-1].enclosing or units[-1].requests)[-1]
+        batch, last = units[-1].batch, (units[-1].enclosing or units[-1].requests)[-1]
         call = Call(last.spec, last.args, batch.connection, batch, units[-1].token)
         self._call = MultiStepCall.of(call, route.router, route.gate)
-        self._batch = batch
+        self._batches = dict.fromkeys(unit.batch for unit in units)
         self._units = units
         self._route = route
         self._order = order
@@ -119,19 +122,22 @@ class MergedPipeline:
         self._answered = 0
 
     def start(self) -> None:
-        self._batch.pending += 1
-        self._batch.connection.flow.pause(HELD)
+        for batch in self._batches:
+            batch.pending += 1
+            batch.connection.flow.pause(HELD)
         self._call.run(self._run(len(self._units)), self._end)
 
     def _end(self, fault: RespError | None) -> None:
         if fault is not None:
             self._fail(len(self._units), fault)
-        connection = self._batch.connection
-        if 0 < len(connection.flow.backlog) < READ_AHEAD_COMMANDS and self._has_committed_round:
-            asyncio.get_running_loop().call_later(COLLECT_S, connection.resume, HELD)
-        else:
-            connection.flow.clear(HELD)
-        finish(self._batch)
+        for batch in self._batches:
+            connection = batch.connection
+            may_collect = len(self._batches) == 1 and 0 < len(connection.flow.backlog) < READ_AHEAD_COMMANDS
+            if may_collect and self._has_committed_round:
+                asyncio.get_running_loop().call_later(COLLECT_S, connection.resume, HELD)
+            else:
+                connection.flow.clear(HELD)
+            finish(batch)
 
     @property
     def _has_committed_round(self) -> bool:
@@ -142,7 +148,11 @@ class MergedPipeline:
         count = count_max = end - self._answered
         while (first := self._answered) < end:
             units = yield from self._when_ready(self._units[first : min(end, first + count)])
-            result = (yield from self._submit(units)) if units else errors.dropped()
+            if not units:
+                batch = self._units[first].batch
+                self._fail(first + sum(unit.batch is batch for unit in self._units[first:]), errors.dropped())
+                continue
+            result = yield from self._submit(units)
             if type(result) is list:
                 yield from self._answer(units, result)
                 count = min(count_max, 2 * (self._answered - first))  # so that no long rest is sent over and over
@@ -167,16 +177,19 @@ class MergedPipeline:
             self._fail(index + 1, error)
 
     def _when_ready(self, units: list[Unit]) -> Steps[list[Unit]]:
-        """Waits until `units` may be submitted. Returns those to submit now, or none if all the rest is dropped."""
-        connection, requests = self._batch.connection, [request for unit in units for request in unit.requests]
-        while connection.is_write_blocked or self._hooks.is_paused(requests):
+        """Waits until `units` may be submitted. Returns those to submit now, or none to drop the next client's."""
+        requests = [request for unit in units for request in unit.requests]
+        while (len(self._batches) == 1 and self._call.connection.is_write_blocked) or self._hooks.is_paused(requests):
             yield self._call.sleep(RETRY_S)
-        if connection.has_lost_socket:
-            count = len(commands_to_finish(connection.session, [request.args for request in requests]))
-            units = units[: sum(end <= count for end in accumulate(len(unit.requests) for unit in units))]
-            if not units:
-                connection.drop_later_commands()
-        return [] if connection.drops_commands else self._in_message_order(units)
+        ready: list[Unit] = []
+        for batch, group in groupby(units, attrgetter("batch")):
+            own = list(group)
+            ready += (kept := _units_to_finish(batch.connection, own))
+            if not ready:
+                batch.connection.drop_later_commands()
+            if len(kept) < len(own):
+                break
+        return self._in_message_order(ready)
 
     def _in_message_order(self, units: list[Unit]) -> list[Unit]:
         """Returns the leading `units` that need no other node to send a message which is not part of a write.
@@ -248,12 +261,12 @@ class MergedPipeline:
             self._answered += 1
             if unit.enclosing:
                 self._count_queued(unit, replies)
-                self._batch.put(unit.token, replies, is_read=not unit.is_write)
+                unit.batch.put(unit.token, replies, is_read=not unit.is_write)
             else:
-                self._batch.put(unit.token, replies[0])
+                unit.batch.put(unit.token, replies[0])
 
     def _run_here(self, caller: Caller, token: int, args: list[bytes]) -> None:
-        call = Call(COMMANDS[args[0]], args, self._batch.connection, caller, token, in_transaction=True)
+        call = Call(COMMANDS[args[0]], args, self._call.connection, caller, token, in_transaction=True)
         if not isinstance(reply := self._handlers.run(call), Later):
             caller.put(token, reply)
 
@@ -267,7 +280,7 @@ class MergedPipeline:
         """Answers the remaining units before index `end` with `error`."""
         for unit in self._units[self._answered : end]:
             is_exec_refused = unit.enclosing and errors.is_admission_error(error)
-            self._batch.put(unit.token, errors.exec_abort_because(error) if is_exec_refused else error)
+            unit.batch.put(unit.token, errors.exec_abort_because(error) if is_exec_refused else error)
             self._answered += 1
 
 
@@ -276,8 +289,17 @@ def _shards_of(units: list[Unit]) -> set[ShardHandle]:
 
 
 def _fails_the_rest(error: RespError) -> bool:
-    """Whether to submit no further unit. A write fence also replies CLUSTERDOWN, but concerns only some writes."""
-    return error == errors.dropped() or (errors.failure_of(error) in _FINAL_FAILURES and error != errors.fenced())
+    return error == errors.dropped() or errors.failure_of(error) in _FINAL_FAILURES
+
+
+def _units_to_finish(connection: Connection, units: list[Unit]) -> list[Unit]:
+    """Returns the leading `units` of a client that still run, which are all unless it has gone."""
+    if connection.drops_commands:
+        return []
+    if not connection.has_lost_socket:
+        return units
+    count = len(commands_to_finish(connection.session, [request.args for unit in units for request in unit.requests]))
+    return units[: sum(end <= count for end in accumulate(len(unit.requests) for unit in units))]
 
 
 def _by_unit(
