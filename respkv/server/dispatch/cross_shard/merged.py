@@ -192,12 +192,14 @@ class MergedPipeline:
         return self._in_message_order(ready)
 
     def _in_message_order(self, units: list[Unit]) -> list[Unit]:
-        """Returns the leading `units` that need no other node to send a message which is not part of a write.
+        """Returns the leading `units` whose messages keep their order however slow a link is.
 
-        Such messages keep their order however slow a link is, because they all leave from this node.
+        Those that are not part of a write do if they all leave from this node.
         """
         first_message = next((at for at, unit in enumerate(units) if not unit.shards and unit.has_message), len(units))
         if first_message == len(units):
+            return units
+        if self._order.orders_messages(self._call.session) and self._order.may_publish_through_leader():
             return units
         handles = _shards_of(units)
         if (handles.pop() if len(handles) == 1 else self._route.router.handles[COORDINATOR_SHARD]).leads:
