@@ -172,6 +172,15 @@ def test_appended_data_is_rarely_written_again(shard: Any) -> None:
     assert shard("GETRANGE k -300000 -1") == VALUE[:1000] * 300
 
 
+def test_the_write_that_joins_the_deltas_overwrites_them(shard: Any) -> None:
+    model = bytearray(VALUE[:300])
+    for step in range(1, 31):  # each write overlaps the one before
+        model[8 * step : 8 * step + 16] = piece = bytes([step]) * 16
+        shard([b"SETRANGE", b"k", b"%d" % (8 * step), piece])
+    assert 0 < len(shard.engine.deltas_of(b"k")) < 30
+    assert shard("GET k")[:300] == model
+
+
 def test_a_string_is_not_copied_for_each_write_of_the_batch_that_creates_it(shard: Any) -> None:
     with shard.batch():
         for offset in (MIB, *range(20)):

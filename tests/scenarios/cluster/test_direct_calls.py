@@ -51,6 +51,14 @@ def test_a_command_on_two_shards_takes_no_further_message(node: Node) -> None:
     assert (sent(node, Execute), node.client.lrange(node.b, 0, -1)) == (4, ["x", "y"])
 
 
+def test_a_direct_call_that_takes_buffered_commands_along_gets_its_own_reply(node: Node) -> None:
+    get, counter = "return redis.call('GET', KEYS[1])", node.key(1, "n")
+    node.client.set(node.b, "value")
+    transaction = node.client.pipeline().incr(node.a).eval(get, 1, node.b).incr(counter).eval(get, 1, node.b)
+    assert transaction.execute() == [1, "value", 1, "value"]
+    assert node.stats.direct_calls == 1
+
+
 def test_direct_calls_need_no_loop_iteration() -> None:
     with Sim(nodes=1, shards=3) as sim:
         steps, (key,) = [], sim.keys_of_shard(1)

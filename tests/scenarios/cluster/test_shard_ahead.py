@@ -23,8 +23,6 @@ from tests.sim.slot_moves import finish_move, hand_over, stage
 from tests.sim.standby import Recording, Standby, writable_standby  # noqa: F401 - a fixture
 from tests.sim.storage import trim_logs
 
-pytestmark = pytest.mark.slow
-
 AHEAD_S = 8 * 3600
 SMALL = Tunables(page_items_max=4, migration_part_rows=16, migration_large_key_bytes=1000)
 FIELDS = [f"f{number}" for number in range(150)]
@@ -68,6 +66,7 @@ def after(seconds, ttls_s):
 # -- migrations
 
 
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("change", ["ADD-SHARD 2", "REMOVE-SHARD 1"])
@@ -82,6 +81,7 @@ def test_shards_are_added_and_removed_although_only_one_is_ahead(nodes, change, 
         assert ttls(sim, [f"TTL {key}" for key in keys]) == after(sim.world.now - began_at, [1800] * len(keys))
 
 
+@pytest.mark.slow
 @finds("expiries_not_converted")
 def test_every_expiry_keeps_its_time_on_the_way_to_a_shard_that_is_ahead_and_back():
     with Sim(1, shards=3, tunables=SMALL) as sim:
@@ -99,6 +99,19 @@ def test_every_expiry_keeps_its_time_on_the_way_to_a_shard_that_is_ahead_and_bac
             assert sim.call("a", "HLEN large{g}") == len(FIELDS) - 3 + target
 
 
+def test_keys_that_are_written_just_before_a_handover_keep_their_ttls():
+    with Sim(1, shards=3) as sim:
+        put_ahead(sim, 1)
+        stage(sim, "g", target=2)
+        client, keys = sim.connect("a"), []
+        sim.world.delays_handover = False
+        while sim["a"].core.maps.current.copying:
+            keys.append(f"key{len(keys)}{{g}}")
+            assert client(f"SET {keys[-1]} v EX 1800") == b"OK"
+        assert ttls(sim, [f"TTL {key}" for key in keys]) == after(0, [1800] * len(keys))
+
+
+@pytest.mark.slow
 @pytest.mark.campaign
 @finds("slew_during_conversion")
 def test_a_long_copy_is_not_repeated_while_the_clocks_converge():
@@ -114,6 +127,7 @@ def test_a_long_copy_is_not_repeated_while_the_clocks_converge():
             assert sim.call("a", "PTTL lock{g}") == pytest.approx(750, abs=150)
 
 
+@pytest.mark.slow
 def test_the_copy_is_repeated_if_the_difference_changes():
     with Sim(1, shards=3, tunables=Tunables(clock_jump_accepted_after_s=1)) as sim:
         put_ahead(sim, 1)
@@ -146,6 +160,7 @@ WRITES = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_base_copy", [True, False])
 def test_a_restore_has_unix_times(is_in_base_copy):
     with Sim(1, shards=3) as sim:
@@ -160,6 +175,7 @@ def test_a_restore_has_unix_times(is_in_base_copy):
         )
 
 
+@pytest.mark.slow
 def test_a_restore_infers_the_difference_if_an_earlier_release_has_written_the_archive():
     with Sim(1, shards=3) as sim:
         put_ahead(sim, 1)
@@ -180,6 +196,7 @@ def test_a_restore_infers_the_difference_if_an_earlier_release_has_written_the_a
         )
 
 
+@pytest.mark.slow
 def test_a_lost_key_that_has_moved_to_a_shard_that_is_ahead_is_restored_with_its_expiries():
     with Sim(1, shards=3, read_cache_bytes=0) as sim:
         put_ahead(sim, 2)
@@ -198,6 +215,7 @@ def test_a_lost_key_that_has_moved_to_a_shard_that_is_ahead_is_restored_with_its
 # -- standbys
 
 
+@pytest.mark.slow
 def test_a_standby_gets_unix_times_in_its_first_copy_and_in_updates():
     reads = []
 
@@ -216,6 +234,7 @@ def test_a_standby_gets_unix_times_in_its_first_copy_and_in_updates():
         assert ttls(sim, reads) == after(sim.world.now - recorded[0], recorded[1])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("writable_standby")
 def test_the_check_of_a_standby_permits_a_key_to_expire_as_much_earlier_as_its_shard_has_run_slow(monkeypatch):
     def first(sim):
