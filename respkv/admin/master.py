@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
@@ -127,15 +127,14 @@ class Master:
 
     @contextmanager
     def watching(self, on_found: Callable[[Address], None]) -> Iterator[None]:
-        """Passes each result of a periodic `find` to `on_found`, in a thread. A deposed master does not say so."""
+        """Passes `address` to `on_found` after each periodic `find`, in a thread. A deposed master does not say so."""
         has_ended = threading.Event()
 
         def watch() -> None:
             while not has_ended.wait(self._tunables.import_retry_s):
-                try:
-                    on_found(self.find())
-                except ClientError:
-                    continue
+                with suppress(ClientError):  # another thread's search may have found a new master
+                    self.find()
+                on_found(self.address)
 
         if self.can_move:
             threading.Thread(target=watch, daemon=True).start()

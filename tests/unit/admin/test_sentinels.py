@@ -1,8 +1,9 @@
-"""Sentinels and data servers each get only their own password, although Valkey hides its commands until a login."""
+"""How the tools tell Sentinels from data servers, which password each gets, and how they watch the master."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from queue import SimpleQueue
 
 import hiredis
 import pytest
@@ -11,6 +12,7 @@ from respkv.admin import client
 from respkv.admin.client import Address, ClientError
 from respkv.admin.master import Master
 from respkv.admin.sentinels import SentinelOptions
+from respkv.tunables import Tunables
 
 HOST, DATA_PORT, SENTINEL_PORT = "127.0.0.1", 6379, 26379
 OWN_LOGIN = SentinelOptions(password="own-secret")
@@ -71,7 +73,7 @@ def servers(request, monkeypatch) -> tuple[Server, Server]:
 
 
 def master_of(*ports: int, password: str = "data-secret", options: SentinelOptions = OWN_LOGIN) -> Master:
-    master = Master([Address(HOST, port, password) for port in ports], options)
+    master = Master([Address(HOST, port, password) for port in ports], options, tunables=Tunables(import_retry_s=0.001))
     assert master.locate().port == DATA_PORT
     return master
 
@@ -99,3 +101,12 @@ def test_a_sentinel_without_a_login_of_its_own_gets_that_of_the_master(servers):
 def test_a_data_server_that_refuses_even_quit_is_recognized_after_the_login(servers):
     servers[0].open_commands = ()
     assert not master_of(DATA_PORT, options=SentinelOptions()).can_move
+
+
+def test_a_watcher_learns_the_last_known_master_although_its_own_searches_fail(servers):
+    """Otherwise an import would stay at a deposed master, and wait forever for the writes of the new one."""
+    master, found = master_of(SENTINEL_PORT), SimpleQueue()
+    servers[1].password = b"changed"
+    with master.watching(found.put):
+        assert found.get(timeout=10) == master.address
+    assert "refuses the login" in master.problem
