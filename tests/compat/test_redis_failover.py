@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.backup.directory import DirectoryDestination
+from respkv.admin.client import as_dict
 from respkv.admin.master import Master
 from respkv.admin.sentinels import SentinelOptions, is_sentinel
 from respkv.admin.transfer.live.following import Following
@@ -52,14 +53,22 @@ def monitored_pair(sources: Sources) -> tuple[Connection, Connection, Connection
     old = sources.server()
     new = sources.replica(old)
     old("ACL", "SETUSER", "default", "-slaveof", "-replicaof")
-    return old, new, sources.sentinel(monitor(old))
+    sentinel = sources.sentinel(monitor(old))
+    # By default, each stall of 2 s puts a Sentinel into TILT mode, which suspends its failovers for 30 s.
+    sentinel("SENTINEL", "DEBUG", "TILT-TRIGGER", WAIT_S * 1000)
+    return old, new, sentinel
 
 
 def fail_over(sources: Sources, sentinel: Connection, new: Connection) -> Connection:
     """Returns another connection to the new master, because the Sentinel closes its clients."""
-    wait_until(lambda: sentinel("SENTINEL", "FAILOVER", "app"), "the Sentinel knows the replica", WAIT_S)
-    asked = "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "app"
-    wait_until(lambda: int(sentinel(*asked)[1]) == new.port, "the failover", WAIT_S)
+
+    def has_failed_over() -> bool:
+        record = as_dict(sentinel("SENTINEL", "MASTER", "app"))
+        if int(record[b"port"]) != new.port and b"failover_in_progress" not in record[b"flags"]:
+            sentinel("SENTINEL", "FAILOVER", "app")  # it aborts an attempt if the replica is slow to answer
+        return int(sentinel("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "app")[1]) == new.port
+
+    wait_until(has_failed_over, "the failover", WAIT_S)
     return sources.enter_context(Connection(new.port))
 
 
@@ -100,8 +109,9 @@ def test_a_wrong_password_for_the_master_is_not_blamed_on_the_sentinels(sources,
         assert "RESPKVCLI_SENTINEL_AUTH" not in error
 
 
-def test_a_data_server_does_not_get_the_password_of_the_sentinels(sources, target):
-    for server in (sources.server(), target):
+@pytest.mark.parametrize("program", ["redis", "valkey"])
+def test_a_data_server_does_not_get_the_password_of_the_sentinels(sources, target, program):
+    for server in (sources.server(program=program), target):
         server.checked([("CONFIG", "SET", "requirepass", "data-secret"), ("AUTH", "data-secret")])
         assert not is_sentinel(server.address, SentinelOptions(password="own-secret"))
         assert server("ACL", "LOG") == []
@@ -160,6 +170,7 @@ def test_an_import_does_not_wait_for_ever_for_a_new_master_that_refuses_it(sourc
     old = sources.server()
     new = sources.replica(old)
     new("ACL", "SETUSER", "default", "-psync")  # Redis does not replicate users
+    old.checked([("SET", "key", 0), ("WAIT", 1, 0)])  # the stream to a new replica begins up to a second late
     master = Master([old.address, new.address])
     master.locate()
     with closing(Replication(master)) as replication, replication.snapshot, Following([], master_count=1) as following:
