@@ -25,9 +25,9 @@ from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge, 
 from respkv.keyspace.rdb.values import EXPIRING_HASH, VALKEY_VERSION, Value, decode_value, encode_value, type_of
 from respkv.keyspace.suspension import Check
 
-__all__ = ["OVERHEAD_BYTES", "VERSION", "BadChecksum", "BadFormat", "BadModuleValue", "TooLarge", "Value", "crc64",
-           "dump", "dump_libraries", "known_version", "load", "load_libraries", "type_of", "version_of", "with_footer",
-           "with_known_version"]  # fmt: skip
+__all__ = ["OVERHEAD_BYTES", "VERSION", "BadChecksum", "BadFormat", "BadModuleValue", "TooLarge", "Value",
+           "as_payload", "crc64", "dump", "dump_libraries", "known_version", "load", "load_libraries", "type_of",
+           "version_of", "with_footer", "with_known_version"]  # fmt: skip
 
 VERSION: Final = 10
 _VERSIONS_OF_CODES: Final = {EXPIRING_HASH: 12, CODE_WITH_RELEASED: 14}
@@ -48,8 +48,12 @@ def dump(value_type: int, content: Any, expiries: dict[bytes, int] | None = None
     """Encodes a value as a DUMP payload. `value_type` is respkv's type code. `content` is a string's bytes, the
     elements of a list or set, the pairs of a hash or sorted set, a document's text, or a stream's
     `[metadata, entries, consumer group state]`. `expiries` holds the field expiries of a hash, in Unix milliseconds."""
-    code, body = encode_value(value_type, content, expiries)
-    return with_footer([bytes((code,)), body], _VERSIONS_OF_CODES.get(code, VERSION))
+    return as_payload(*encode_value(value_type, content, expiries))
+
+
+def as_payload(code: int, encoded: bytes) -> bytes:
+    """Returns the DUMP payload for a result of `encode_value`."""
+    return with_footer([bytes((code,)), encoded], _VERSIONS_OF_CODES.get(code, VERSION))
 
 
 def with_footer(parts: list[bytes], version: int = VERSION) -> bytes:
@@ -141,7 +145,7 @@ def load(
         TooLarge: a kind of BadFormat, for more than `value_bytes_max` bytes or `items_max` compactly encoded elements.
     """
     source = _without_footer(payload, value_bytes_max, items_max, check, before_parsing)
-    value = decode_value(source.take(1)[0], source)
+    value = decode_value(source.byte(), source)
     if not value.content and type(value.content) is not bytes:
         raise BadFormat
     return value

@@ -19,8 +19,8 @@ not. Each of these servers accepts only its own encoding. We read both.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import pairwise
-from struct import Struct, iter_unpack
+from operator import ge
+from struct import Struct, unpack_from
 from typing import Final
 
 from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge
@@ -30,13 +30,14 @@ _MANY: Final = 0xFFFF
 _LISTPACK: Final = Struct("<IH")
 _ZIPLIST: Final = Struct("<IIH")
 _INTSET: Final = Struct("<II")
-_INTSET_CODES: Final = {2: "<h", 4: "<i", 8: "<q"}
+_INTSET_CODES: Final = {2: "h", 4: "i", 8: "q"}
 _LISTPACK_INTEGERS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}  # code to bytes
 _ZIPLIST_INTEGERS: Final = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}
 _LONG_ENTRY: Final = 254  # in a ziplist, a 32-bit length of the previous entry follows this byte
 _PADDED_LENGTHS: Final = frozenset((1 << bits) - 1 for bits in (14, 21, 28))
 UNPORTABLE_ITEM_BYTES: Final = frozenset(length - 5 for length in _PADDED_LENGTHS)
 """The string lengths for which Redis 7.0 and Redis 8.8 encode the listpack back-length differently."""
+_SMALL_INTEGERS: Final = [b"%d" % number for number in range(0x80)]
 _ZIPMAP_MANY: Final = 254
 _ZIPMAP_LONG: Final = 254
 
@@ -47,7 +48,10 @@ Parse = Callable[[bytes, int], list[bytes]]
 def unpack(source: Reader, parse: Parse) -> list[bytes]:
     """Reads a string that holds a compact encoding from the RDB input `source`, and returns its elements. `parse` is
     that encoding's parser, such as `zipmap`."""
-    return reserve(source, parse)()
+    data = source.string()
+    count = _deduct_items(source, parse, data)
+    source.check()
+    return parse(data, count)
 
 
 def reserve(source: Reader, parse: Parse) -> Callable[[], list[bytes]]:
@@ -58,10 +62,7 @@ def reserve(source: Reader, parse: Parse) -> Callable[[], list[bytes]]:
     the budget is exceeded.
     """
     data = source.string()
-    count = _count_max(parse, data)
-    source.available_items -= count
-    if source.available_items < 0:
-        raise TooLarge
+    count = _deduct_items(source, parse, data)
 
     def elements() -> list[bytes]:
         source.check()
@@ -70,14 +71,18 @@ def reserve(source: Reader, parse: Parse) -> Callable[[], list[bytes]]:
     return elements
 
 
-def _count_max(parse: Parse, data: bytes) -> int:
-    """An upper bound for the number of elements: the count in the header if that is exact, else what would fit."""
+def _deduct_items(source: Reader, parse: Parse, data: bytes) -> int:
+    """Deducts and returns a bound for the number of elements: the header's count if it is exact, else what fits."""
     if parse is intset:
-        return min(int.from_bytes(data[4:8], "little"), len(data))
-    if parse is zipmap:
-        return len(data)
-    count = int.from_bytes(data[4:6] if parse is listpack else data[8:10], "little")
-    return len(data) // 2 if count == _MANY else count
+        count = min(int.from_bytes(data[4:8], "little"), len(data))
+    elif parse is zipmap:
+        count = len(data)
+    elif (count := int.from_bytes(data[4:6] if parse is listpack else data[8:10], "little")) == _MANY:
+        count = len(data) // 2
+    source.available_items -= count
+    if source.available_items < 0:
+        raise TooLarge
+    return count
 
 
 def _integer(data: bytes, start: int, end: int) -> bytes:
@@ -90,13 +95,13 @@ def listpack(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
         raise BadFormat
     size, count = _LISTPACK.unpack_from(data)
     at, found = _LISTPACK.size, []
-    while at < last:
+    for _ in range(items_max):
         code = data[at]
         if code < 0x80:
             end = at + 1
-            item = b"%d" % code
+            item = _SMALL_INTEGERS[code]
         elif code < 0xC0:
-            end = at + 1 + (code & 0x3F)
+            end = at + code - 0x7F
             item = data[at + 1 : end]
         elif code < 0xE0:
             end = at + 2
@@ -112,15 +117,18 @@ def listpack(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
             end = at + 1 + _LISTPACK_INTEGERS[code]
             item = _integer(data, at + 1, end)
         else:
-            raise BadFormat
-        back = _back_length(end - at, padded=end < last and data[end] == 0)
-        at = end + len(back)
-        if at > last or data[end:at] != back:
+            break
+        if end >= last:
             raise BadFormat
         found.append(item)
-        if len(found) > items_max:
-            raise BadFormat
-    if size != len(data) or count not in (len(found), _MANY):
+        if data[end] == end - at < 0x80:
+            at = end + 1
+        else:
+            back = _back_length(end - at, padded=data[end] == 0)
+            at = end + len(back)
+            if at > last or data[end:at] != back:
+                raise BadFormat
+    if at != last or size != len(data) or count not in (len(found), _MANY):
         raise BadFormat
     return found
 
@@ -218,8 +226,8 @@ def intset(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
         raise BadFormat
     if count > items_max:
         raise BadFormat
-    numbers = [number for (number,) in iter_unpack(_INTSET_CODES[size], data[_INTSET.size :])]
-    if any(after <= before for before, after in pairwise(numbers)):
+    numbers = unpack_from(f"<{count}{_INTSET_CODES[size]}", data, _INTSET.size)
+    if any(map(ge, numbers, numbers[1:])):
         raise BadFormat
     return [b"%d" % number for number in numbers]
 

@@ -30,6 +30,8 @@ _COMPRESS_BYTES_MIN: Final = 21
 _COMPRESS_BYTES_MAX: Final = 64 << 20
 _GAIN_BYTES_MIN: Final = 4
 _LZF_RATIO_MAX: Final = 264 // 3 + 1  # three bytes of LZF expand to at most 264
+_SHORT_LENGTHS: Final = [bytes((length,)) for length in range(1 << 6)]
+_ABOVE_INTEGERS: Final = b":"  # the byte after "9"
 UNLIMITED: Final = 1 << 62
 
 
@@ -47,7 +49,7 @@ class TooLarge(BadFormat):
 
 def encode_length(length: int) -> bytes:
     if length < 1 << 6:
-        return bytes((length,))
+        return _SHORT_LENGTHS[length]
     if length < 1 << 14:
         return (length | 0x4000).to_bytes(2, "big")
     if length < 1 << 32:
@@ -57,15 +59,23 @@ def encode_length(length: int) -> bytes:
 
 def encode_string(value: bytes) -> bytes:
     length = len(value)
-    if length <= _INTEGER_BYTES_MAX:
-        integer = _encode_integer(value)
-        if integer is not None:
+    if length < _COMPRESS_BYTES_MIN:
+        if length <= _INTEGER_BYTES_MAX and value < _ABOVE_INTEGERS and (integer := _encode_integer(value)):
             return integer
-    elif _COMPRESS_BYTES_MIN <= length <= _COMPRESS_BYTES_MAX:
-        packed = compress(value, length - _GAIN_BYTES_MIN)
-        if packed:
-            return b"".join((bytes((_LZF,)), encode_length(len(packed)), encode_length(length), packed))
+        return _SHORT_LENGTHS[length] + value
+    if length <= _COMPRESS_BYTES_MAX and (packed := compress(value, length - _GAIN_BYTES_MIN)):
+        return b"%c%b%b%b" % (_LZF, encode_length(len(packed)), encode_length(length), packed)
     return encode_length(length) + value
+
+
+def encode_strings(values: Iterable[bytes]) -> list[bytes]:
+    """Works like `encode_string` on each value, but spares the call for a short word."""
+    return [
+        _SHORT_LENGTHS[len(value)] + value
+        if len(value) < _COMPRESS_BYTES_MIN and (value >= _ABOVE_INTEGERS or len(value) > _INTEGER_BYTES_MAX)
+        else encode_string(value)
+        for value in values
+    ]
 
 
 def _encode_integer(value: bytes) -> bytes | None:
@@ -115,12 +125,23 @@ class Reader:
         self.before_parsing = before_parsing
         self.longest_bytes = 0
         self._data = data
-        self._end = end
+        self.end = end
 
     def take(self, count: int) -> bytes:
         start, self.at = self.at, self.at + count
-        if self.at > self._end:
+        if self.at > self.end:
             raise BadFormat
+        return self._data[start : self.at]
+
+    def byte(self) -> int:
+        at = self.at
+        if at >= self.end:
+            raise BadFormat
+        self.at = at + 1
+        return self._data[at]
+
+    def since(self, start: int) -> bytes:
+        """The data that has been read or skipped from offset `start` on."""
         return self._data[start : self.at]
 
     def items(self, per_item: int = 1) -> Iterable[int]:
@@ -136,14 +157,19 @@ class Reader:
 
     def _length_or_code(self) -> int:
         """Reads a length. For a special string encoding, returns the negated first byte instead."""
-        first = self.take(1)[0]
-        match first >> 6:
-            case 0:
-                return first
-            case 1:
-                return (first & 0x3F) << 8 | self.take(1)[0]
-            case 3:
-                return -first
+        at = self.at
+        if at >= self.end:
+            raise BadFormat
+        first = self._data[at]
+        if first < 0x40:
+            self.at = at + 1
+            return first
+        if first < 0x80 and at + 1 < self.end:
+            self.at = at + 2
+            return (first & 0x3F) << 8 | self._data[at + 1]
+        self.at = at + 1
+        if first >= 0xC0:
+            return -first
         if first not in (0x80, 0x81):
             raise BadFormat
         return int.from_bytes(self.take(8 if first & 1 else 4), "big")
@@ -151,9 +177,14 @@ class Reader:
     def string(self) -> bytes:
         length = self._length_or_code()
         if length >= 0:
-            value = self.take(length)
-            self.spend(length)
-            return value
+            start = self.at  # this is `take` and `spend`, whose calls would double the cost of a short string
+            self.at = end = start + length
+            self.available_bytes -= length
+            if end > self.end:
+                raise BadFormat
+            if self.available_bytes < 0:
+                raise TooLarge
+            return self._data[start:end]
         if -length in _INTEGERS:
             shape = _INTEGERS[-length]
             return b"%d" % int(shape.unpack(self.take(shape.size))[0])
@@ -171,21 +202,27 @@ class Reader:
     def skip(self, count: int) -> None:
         """Skips `count` bytes."""
         self.at += count
-        if self.at > self._end:
+        if self.at > self.end:
             raise BadFormat
+
+    def skip_string(self) -> None:
+        length = value_bytes = self._length_or_code()
+        if length < 0:
+            if -length in _INTEGERS:
+                length = _INTEGERS[-length].size
+            elif -length == _LZF:
+                length, value_bytes = self.length(), self.length()
+            else:
+                raise BadFormat
+        self.at += length
+        if self.at > self.end:
+            raise BadFormat
+        if value_bytes > self.longest_bytes:
+            self.longest_bytes = value_bytes
 
     def skip_strings(self, count: int) -> None:
         for _ in range(count):
-            length = value_bytes = self._length_or_code()
-            if length < 0:
-                if -length in _INTEGERS:
-                    length = _INTEGERS[-length].size
-                elif -length == _LZF:
-                    length, value_bytes = self.length(), self.length()
-                else:
-                    raise BadFormat
-            self.skip(length)
-            self.longest_bytes = max(self.longest_bytes, value_bytes)
+            self.skip_string()
 
     def spend(self, count: int) -> None:
         """Deducts `count` decoded bytes from `available_bytes`. Raises `TooLarge` if that budget is exceeded."""

@@ -36,7 +36,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from math import isnan
+from operator import call
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -45,10 +47,11 @@ from respkv.keyspace.rdb import modules, streams
 from respkv.keyspace.rdb.bloom_filters import decode_filter, encode_filter
 from respkv.keyspace.rdb.documents import decode_document, encode_document
 from respkv.keyspace.rdb.packed import intset, listpack, reserve, unpack, ziplist, zipmap
-from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
-from respkv.keyspace.suspension import CheckedList
+from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string, encode_strings
+from respkv.keyspace.suspension import checked
 from respkv.keyspace.values import BLOOM, HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING, TypeTable
 
+STRING_CODE: Final = 0
 EXPIRING_HASH: Final = 24
 
 _SCORE: Final = Struct("<d")
@@ -117,7 +120,8 @@ def _counted(parts: list[bytes]) -> bytes:
 
 
 def _encode_hash(pairs: Iterable[tuple[bytes, bytes]]) -> tuple[int, bytes]:
-    return 4, _counted([encode_string(field) + encode_string(value) for field, value in pairs])
+    parts = encode_strings(chain.from_iterable(pairs))
+    return 4, encode_length(len(parts) // 2) + b"".join(parts)
 
 
 def _encode_sorted_set(pairs: Iterable[tuple[bytes, float]]) -> tuple[int, bytes]:
@@ -162,28 +166,27 @@ def type_of(payload: bytes) -> int | None:
 
 def is_known_code(code: int, version: int) -> bool:
     """Whether `code` is in this module's table, for the server that writes the RDB `version`."""
-    is_valkey = version >= VALKEY_VERSION
     if code in _READERS:
-        return not is_valkey or code <= _SHARED_CODE_MAX
-    return code == modules.CODE or code in _EXPIRING_HASHES[is_valkey]
+        return code <= _SHARED_CODE_MAX or version < VALKEY_VERSION
+    return code == modules.CODE or code in _EXPIRING_HASHES[version >= VALKEY_VERSION]
 
 
 def skip_value(code: int, source: Reader) -> None:
     """Skips the value that follows `code`, decoding as little of it as possible."""
-    if code in streams.CODES:
+    if code in _SINGLE_STRINGS:
+        source.skip_string()
+    elif code in streams.CODES:
         streams.skip_stream(source, streams.CODES[code])
     elif code in _STRINGS_OF_ITEMS:
         source.skip_strings(_STRINGS_OF_ITEMS[code] * source.length())
-    elif code in _SINGLE_STRINGS:
-        source.skip_strings(1)
     elif code == _SORTED_SET_CODE:
         for _ in range(source.length()):
-            source.skip_strings(1)
+            source.skip_string()
             source.skip(_SCORE.size)
     elif code == _NODES_CODE:
         for _ in range(source.length()):
             source.length()
-            source.skip_strings(1)
+            source.skip_string()
     else:
         decode_value(code, source)
 
@@ -193,14 +196,15 @@ def _strings(source: Reader) -> list[bytes]:
 
 
 def _members(members: list[bytes], source: Reader) -> list[bytes]:
-    if len(set(CheckedList(members, source.check))) != len(members):
+    if len(set(checked(members, source.check))) != len(members):
         raise BadFormat
     return members
 
 
 def _pairs(words: list[bytes]) -> dict[bytes, bytes]:
     """Builds a dict from alternating fields and values, and rejects duplicate fields."""
-    found = dict(zip(words[::2], words[1::2], strict=False))
+    rest = iter(words)
+    found = dict(zip(rest, rest, strict=False))
     if 2 * len(found) != len(words):
         raise BadFormat
     return found
@@ -221,7 +225,7 @@ def _score(text: bytes) -> float:
 
 
 def _text_score(source: Reader) -> float:
-    length = source.take(1)[0]
+    length = source.byte()
     return _score(_TEXT_SCORES.get(length) or source.take(length))
 
 
@@ -273,17 +277,20 @@ def _sorted_set(source: Reader) -> dict[bytes, float]:
 
 
 def _packed_scores(words: list[bytes]) -> dict[bytes, float]:
-    return _scores([(member, _score(text)) for member, text in _pairs(words).items()])
+    try:
+        return _scores(list(zip(words[::2], map(float, words[1::2]), strict=True)))
+    except ValueError:
+        raise BadFormat from None
 
 
 def _ziplists(source: Reader) -> list[bytes]:
     nodes = [reserve(source, ziplist) for _ in range(source.length())]
-    return [item for elements in nodes for item in elements()]
+    return list(chain.from_iterable(map(call, nodes)))
 
 
 def _nodes(source: Reader) -> list[bytes]:
     nodes = [_node(source) for _ in range(source.length())]
-    return [item for elements in nodes for item in elements()]
+    return list(chain.from_iterable(map(call, nodes)))
 
 
 def _node(source: Reader) -> Callable[[], list[bytes]]:
@@ -297,9 +304,9 @@ def _node(source: Reader) -> Callable[[], list[bytes]]:
 
 
 CODECS: Final = TypeTable({
-    STRING: Codec(lambda string: (0, encode_string(string))),
-    LIST: Codec(lambda items: (1, _counted(list(map(encode_string, items))))),
-    SET: Codec(lambda members: (2, _counted(list(map(encode_string, members))))),
+    STRING: Codec(lambda string: (STRING_CODE, encode_string(string))),
+    LIST: Codec(lambda items: (1, _counted(encode_strings(items)))),
+    SET: Codec(lambda members: (2, _counted(encode_strings(members)))),
     SORTED_SET: Codec(_encode_sorted_set),
     HASH: Codec(_encode_hash),
     STREAM: Codec(streams.encode_stream),
@@ -310,7 +317,7 @@ MODULE_TYPES: Final = {DATA_TYPES[code].name: code for code, codec in CODECS.ite
 """The type codes of the supported module types, by name."""
 
 _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
-    0: (STRING, Reader.string),
+    STRING_CODE: (STRING, Reader.string),
     1: (LIST, _strings),
     2: (SET, lambda source: _members(_strings(source), source)),
     3: (SORTED_SET, _old_sorted_set),
