@@ -235,9 +235,7 @@ def test_a_lost_connection_neither_repeats_a_piece_nor_overwrites_a_later_key(
     assert_complete(client)
 
 
-@pytest.mark.parametrize(
-    "start", [b"DBSIZE", b"FUNCTION RESTORE", b"RESTORE k5", b"RPUSH", b"RENAME", b"PEXPIREAT text"]
-)
+@pytest.mark.parametrize("start", [b"DBSIZE", b"FUNCTION RESTORE", b"SET k5", b"RPUSH", b"RENAME", b"PEXPIREAT text"])
 def test_an_import_waits_for_a_busy_target(
     client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch, start: bytes
 ) -> None:
@@ -247,11 +245,29 @@ def test_an_import_waits_for_a_busy_target(
     assert_complete(client)
 
 
+def test_strings_need_neither_restore_nor_the_right_to_read(client: redis.Redis, port: int, tmp_path: Path) -> None:
+    values = {b"empty": b"", b"number": b"-300", b"packed": b"a" * 100, b"text": b"text"}
+    with (tmp_path / "strings.rdb").open("wb") as output:
+        writer = files.Writer(output)
+        for name, value in values.items():
+            writer.add(0, name, LATER_MS if name == b"text" else 0, rdb.dump(STRING, value))
+        writer.add(0, b"expired", 1, rdb.dump(STRING, b"gone"))
+        writer.close()
+    client.execute_command("ACL SETUSER writer on >secret +@all -restore %W~*")
+    try:
+        url = f"redis://writer:secret@{HOST}:{port}"
+        assert transfer.run_import(str(tmp_path / "strings.rdb"), url, replaces=False, once=False) == 0
+    finally:
+        client.acl_deluser("writer")
+    assert {name: client.get(name) for name in client.scan_iter()} == values
+    assert (client.pexpiretime("text"), client.pexpiretime("number")) == (LATER_MS, -1)
+
+
 def test_a_refused_key_that_the_target_had_before_is_still_a_conflict(
     client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.set("k5", "own")
-    refuse(monkeypatch, b"RESTORE k5", 1)
+    refuse(monkeypatch, b"SET k5", 1)
     status, output = run(backup)
     assert (status, "BUSYKEY" in output) == (1, True)
 

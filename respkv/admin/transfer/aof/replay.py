@@ -33,12 +33,13 @@ from respkv.admin.transfer.rewriting import (
     writes_unsupported_type,
 )
 from respkv.admin.transfer.target.indexes import WITHOUT_EFFECT, changes_indexes
-from respkv.admin.transfer.target.pieces import STRING_CODE, restoring
+from respkv.admin.transfer.target.pieces import restoring
 from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_name
 from respkv.commands.core.table import COMMANDS, resolve
 from respkv.errors import KnownError
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import UNLIMITED
+from respkv.keyspace.rdb.values import STRING_CODE
 from respkv.keyspace.system import DATABASES_MAX, LAYOUT
 from respkv.printable import printable
 from respkv.reply import RespError
@@ -167,14 +168,19 @@ class _Replay:
             self._unsupported.add("key", out_of_range(database), item.name)
         elif item.unsupported_type:
             self._set_placeholder(database, item.name, item.unsupported_type, item.expire_ms)
+        elif item.string is not None:
+            self._set_string(database, item.name, item.string, item.expire_ms)
         else:
             for command in restoring(item.name, item.expire_ms, item.payload, replaces=False):
                 self._add(database, list(map(_as_bytes, command)))
 
     def _set_placeholder(self, database: int, key: bytes, unsupported_type: str, expire_ms: int) -> None:
         self._maybe_placeholders.add((self._stored_in[database], key))
+        self._set_string(database, key, self._placeholder + f"of {unsupported_type}".encode(), expire_ms)
+
+    def _set_string(self, database: int, key: bytes, value: bytes, expire_ms: int) -> None:
         expiry = [b"PXAT", b"%d" % expire_ms] if expire_ms else []
-        self._add(database, [b"SET", key, self._placeholder + f"of {unsupported_type}".encode(), *expiry])
+        self._add(database, [b"SET", key, value, *expiry])
 
     def _placeholder_reason(self, database: int, key: bytes) -> bytes:
         """The reason in the key's placeholder; empty if it has none."""

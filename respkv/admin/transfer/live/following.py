@@ -26,6 +26,7 @@ from itertools import islice
 from typing import Final, Self
 
 import hiredis
+import msgspec
 
 from respkv.admin.client import Address, ClientError, Outcome, is_transient, outcome_of
 from respkv.admin.transfer.declarations import Command
@@ -182,7 +183,7 @@ class Following:
 
     def skip(self, key: Key) -> None:
         """Records a key of the newest master's RDB snapshot whose value is unsupported."""
-        if self._skipping and self.admit(key._replace(expire_ms=0)):
+        if self._skipping and self.admit(msgspec.structs.replace(key, expire_ms=0)):
             self._skipping.add(key.position.database, key.name)
 
     def advance(self) -> bool:

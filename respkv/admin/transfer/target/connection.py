@@ -16,6 +16,7 @@ from itertools import cycle
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 import hiredis
+import msgspec
 
 from respkv.admin.client import Address, ClientError, Outcome, error_code, is_transient, outcome_of
 from respkv.admin.overview import gather, own_address, query_node
@@ -37,7 +38,7 @@ OnReply = Callable[[Any], bool]
 """Receives a command's reply, which may be an error, and returns whether it is acceptable."""
 
 
-class _Sent(NamedTuple, Generic[T]):
+class _Sent(msgspec.Struct, Generic[T], gc=False):
     """A command in flight. For an EXEC, `queued` has the tags of its transaction's commands."""
 
     packed: bytes
@@ -159,7 +160,7 @@ class Target(Generic[T]):
         """
         if database != self._database:
             self._select(database, tag)
-        self._add(command, tag, may_fail=may_fail, on_reply=on_reply)
+        self._add(command, tag, may_fail, on_reply=on_reply)
         self._send_if_full()
 
     def call(self, database: int, command: Sequence[Any], tag: T, accepts: OnReply = lambda _reply: True) -> Any:
@@ -229,7 +230,6 @@ class Target(Generic[T]):
         self,
         command: Sequence[Any],
         tag: T,
-        *,
         may_fail: bool = False,
         queued: Sequence[T] = (),
         on_reply: OnReply | None = None,
@@ -329,7 +329,7 @@ class Target(Generic[T]):
                 self._rejected += [each for each, result in results if error_in(result)]
             elif sent.may_fail and error_in(reply):
                 self._rejected.append(sent.tag)
-            if not sent.packed.startswith(_PREPARING):
+            if self._give_up_at is not None and not sent.packed.startswith(_PREPARING):
                 self._tries_left, self._give_up_at = _TRIES, None
 
     def reconnect(self) -> list[Unacknowledged[T]]:

@@ -14,7 +14,6 @@ from respkv.admin.transfer.splitting import LARGE_BYTES, Command
 from respkv.keyspace import rdb
 from respkv.system.clock import SYSTEM_CLOCK
 
-STRING_CODE: Final = 0  # the first byte of a string's DUMP payload
 _COPY_MS_MAX: Final = 3_600_000
 _VALUE_BYTES_MAX: Final = 1 << 62
 
@@ -25,11 +24,6 @@ def is_large(payload: bytes) -> bool:
         return False
     code = rdb.type_of(payload)
     return code is None or TRANSFER_TYPES[code].split is not None  # `restoring` reports an unsupported type
-
-
-def string_in(name: bytes, payload: bytes) -> bytes | None:
-    """Returns the value in the DUMP payload of the key `name`, or None if it is not a string."""
-    return _load(name, payload).content if payload[0] == STRING_CODE else None
 
 
 def _load(name: bytes, payload: bytes) -> rdb.Value:

@@ -20,7 +20,7 @@ from respkv.admin.transfer.files import Declaration, Item, Key, Library, Positio
 from respkv.admin.transfer.target.connection import Target, TargetError
 from respkv.admin.transfer.target.doubts import check_written
 from respkv.admin.transfer.target.indexes import describe_rejected, is_skippable
-from respkv.admin.transfer.target.pieces import is_large, restoring, string_in
+from respkv.admin.transfer.target.pieces import is_large, restoring
 from respkv.admin.transfer.target.tally import Tally
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.errors import KnownError, busy_key
@@ -58,6 +58,8 @@ class Restorer:
         self._target = target
         self._tally = tally
         self._on_existing = on_existing
+        self._replaces = on_existing == "replace"
+        self._condition = () if self._replaces else (b"NX",)  # of SET
         self._last_at = 0  # the offset of the furthest item that was submitted
         self._unfinished: set[int] = set()  # the offsets of the submitted items that have no outcome yet
         self._maybe_written: set[int] = set()  # those of the items that an unacknowledged command may have written
@@ -79,40 +81,37 @@ class Restorer:
 
     def skip(self, key: Key) -> None:
         """Counts a key that the caller copies in another way."""
-        if self._is_new(key):
+        if key.position.at > self._last_at:
+            self._last_at = key.position.at
             self._tally.copied += 1
 
     def restore(self, item: Item) -> None:
         """Submits an item. Its outcome is known at the latest when the target is flushed."""
         self._tally.is_partial = True
-        replaces = self._on_existing == "replace"
-        if self._is_new(item):
-            self._unfinished.add(item.position.at)
+        position = item.position
+        if position.at > self._last_at:
+            self._last_at = position.at
+            self._unfinished.add(position.at)
             self._tally.unconfirmed += isinstance(item, Key)
-        elif item.position.at not in self._unfinished or (
-            isinstance(item, Declaration) and item.command in self._declared
-        ):
+        elif position.at not in self._unfinished or (isinstance(item, Declaration) and item.command in self._declared):
             return
-        self._target.select(item.position.database if isinstance(item, Key) else 0, item.position)
-        if isinstance(item, Library):
-            command = "FUNCTION", "RESTORE", item.payload, "REPLACE" if replaces else "APPEND"
-            self._target.add(0, command, item.position, on_reply=partial(self._library_replied, item))
-        elif isinstance(item, Declaration):
+        self._target.select(position.database if isinstance(item, Key) else 0, position)
+        if isinstance(item, Key):
+            if item.string is not None:
+                self._restore_string(item, item.string)
+            elif is_large(payload := item.payload):
+                self._restore_collection(item, payload)
+            else:
+                self._submit(item, *restoring(item.name, item.expire_ms, payload, replaces=self._replaces))
+        elif isinstance(item, Library):
+            command = "FUNCTION", "RESTORE", item.payload, "REPLACE" if self._replaces else "APPEND"
+            self._target.add(0, command, position, on_reply=partial(self._library_replied, item))
+        else:
             self._declare(item)
             self._declared.add(item.command)
-        elif not is_large(item.payload):
-            self._submit(item, *restoring(item.name, item.expire_ms, item.payload, replaces=replaces))
-        elif (value := string_in(item.name, item.payload)) is not None:
-            self._restore_string(item, value)
-        else:
-            self._restore_collection(item)
-
-    def _is_new(self, item: Item) -> bool:
-        is_new, self._last_at = item.position.at > self._last_at, max(self._last_at, item.position.at)
-        return is_new
 
     def _declare(self, item: Declaration) -> None:
-        command, replaces = item.command, self._on_existing == "replace"
+        command, replaces = item.command, self._replaces
         is_converted = isinstance(command, Converted)
         if replaces and command[0] != CREATE:
             command = b"FT.ALIASUPDATE", *command[1:]
@@ -147,24 +146,32 @@ class Restorer:
         return True
 
     def _restore_string(self, key: Key, value: bytes) -> None:
-        replaces, database = self._on_existing == "replace", key.position.database
-        is_huge = len(value) > self._target.tunables.import_atomic_string_bytes_max and self._on_existing != "keep"
-        if is_huge and (replaces or self._absent_at == key.position.at or self._call(key, "EXISTS", key.name) == 0):
+        """Uses SET, which costs the target much less than RESTORE."""
+        if len(value) > self._target.tunables.import_atomic_string_bytes_max and self._may_overwrite(key):
+            database = key.position.database
             self._absent_at = key.position.at  # a retry must set the expiry even if it finds the key
             self._target.add(database, ("SET", key.name, value), key.position)
             if key.expire_ms:
                 self._target.add(database, ("PEXPIREAT", key.name, key.expire_ms), key.position)
             self._target.flush()
             self._finish(key, exists=False)
+        elif key.expire_ms:
+            self._submit(key, (b"SET", key.name, value, b"PXAT", b"%d" % key.expire_ms, *self._condition))
         else:
-            expiry = ("PXAT", key.expire_ms) if key.expire_ms else ()
-            self._submit(key, ("SET", key.name, value, *expiry, *(() if replaces else ("NX",))))
+            self._submit(key, (b"SET", key.name, value, *self._condition))
 
-    def _restore_collection(self, key: Key) -> None:
-        staging, replaces = staging_key(key.name), self._on_existing == "replace"
+    def _may_overwrite(self, key: Key) -> bool:
+        """Whether an unconditional SET may write `key`."""
+        return self._replaces or (
+            self._on_existing == "fail"
+            and (self._absent_at == key.position.at or self._call(key, "EXISTS", key.name) == 0)
+        )
+
+    def _restore_collection(self, key: Key, payload: bytes) -> None:
+        staging, replaces = staging_key(key.name), self._replaces
         exists = not replaces and self._call(key, "EXISTS", key.name) == 1
         if not exists:
-            for command in restoring(staging, key.expire_ms, key.payload, replaces=True):
+            for command in restoring(staging, key.expire_ms, payload, replaces=True):
                 self._target.add(key.position.database, command, key.position)
             self._target.flush()  # the key must not be renamed if a piece was rejected
             reply = self._call(key, "RENAME" if replaces else "RENAMENX", staging, key.name)
