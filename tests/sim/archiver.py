@@ -196,10 +196,10 @@ def restore(archive: Archive, period: Period, time_us: int) -> State:
         replay = Replay(archive, period, time_us, Path(directory))
         replay.fetch()
         for _, engine in replay.shards():
-            for database, name, _, payload in live_keys(Machine(engine).db, time_us // 1000):
-                key = database, name.decode()
+            for dumped in live_keys(Machine(engine).db, time_us // 1000):
+                key = dumped.database, dumped.name.decode()
                 assert key not in state, f"two shards have the key {key}"
-                state[key] = rdb.load(payload, VALUE_BYTES_MAX).content
+                state[key] = rdb.load(dumped.payload, VALUE_BYTES_MAX).content
     return state
 
 

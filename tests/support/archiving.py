@@ -62,7 +62,7 @@ def restored(destination: Destination, period: Period, time_us: int | None = Non
         replay = Replay(Archive(destination), period, time_us or period.until_us, Path(directory))
         replay.fetch()
         keys = [key for _, engine in replay.shards() for key in live_keys(Machine(engine).db, 0)]
-    found = {name: rdb.load(payload, 1 << 30).content for _, name, _, payload in keys}
+    found = {key.name: rdb.load(key.payload, 1 << 30).content for key in keys}
     assert len(found) == len(keys), "a key is on two shards"
     return found
 

@@ -21,7 +21,7 @@ from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.declarations import Command, declarations_of
 from respkv.admin.transfer.definitions import libraries_in
-from respkv.admin.transfer.dumping import live_keys
+from respkv.admin.transfer.dumping import DumpedKey, live_keys
 from respkv.admin.transfer.export.exporting import write_keys
 from respkv.admin.transfer.files import Output, Writer
 from respkv.admin.transfer.users import AUX_FIELD
@@ -159,16 +159,16 @@ class Restore:
             self._contents.libraries = libraries_in(payload)
         return writer
 
-    def _keys(self, db: Db, databases: Collection[int], point_ms: int) -> Iterator[tuple[int, bytes, int, bytes]]:
-        matches = key_matcher(self._scope.pattern or b"*")
-        now_ms = point_ms + db.ahead_ms
-        for key in live_keys(db, now_ms, lambda database, name: database in databases and bool(matches(name))):
-            database, name, expire_ms, payload = key
+    def _keys(self, db: Db, databases: Collection[int], point_ms: int) -> Iterator[DumpedKey]:
+        matches = key_matcher(self._scope.pattern) if self._scope.pattern else None
+        present_ms = max(point_ms, self._now_ms)
+        for key in live_keys(db, point_ms + db.ahead_ms, databases, matches):
+            database, name, expire_ms = key.database, key.name, key.expire_ms
             if name in OWN_KEYS:  # the cluster was itself the target of a restore
                 continue
-            if payload[0] == EXPIRING_HASH and (last_ms := _last_field_expiry_ms(db.database(database), name)):
+            if key.code == EXPIRING_HASH and (last_ms := _last_field_expiry_ms(db.database(database), name)):
                 expire_ms = min(expire_ms or last_ms, last_ms)
-            if not 0 < expire_ms <= max(point_ms, self._now_ms):
+            if not 0 < expire_ms <= present_ms:
                 self._contents.databases.add(database)
                 yield key
             elif expire_ms > point_ms:

@@ -109,5 +109,5 @@ def test_a_mirror_that_starts_with_staged_markers_has_the_current_values(moved, 
         mirror = Mirror(replay, RestoreScope(), cleanup)
         for moment in moments_from(archive, time_us, replay.states):
             mirror.apply(moment)
-        keys = live_keys(Machine(mirror.engines[0]).db, 0, lambda database, _: database == 3)
-        assert {name.decode(): rdb.load(payload, 1 << 30).content for _, name, _, payload in keys} == after
+        keys = live_keys(Machine(mirror.engines[0]).db, 0, databases=[3])
+        assert {key.name.decode(): rdb.load(key.payload, 1 << 30).content for key in keys} == after

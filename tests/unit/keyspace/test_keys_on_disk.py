@@ -54,7 +54,7 @@ def test_an_export_does_not_list_all_keys_first(shard: OneShard) -> None:
     with shard.batch():
         shard.db.set_strings(keys, [b"v"] * len(keys))
     assert peak_bytes(lambda: next(live_keys(shard.db, NOW_MS))) < 1_000_000
-    assert sorted(name for _, name, _, _ in live_keys(shard.db, NOW_MS)) == keys
+    assert sorted(key.name for key in live_keys(shard.db, NOW_MS)) == keys
 
 
 def test_randomkey_finds_each_of_the_few_keys_that_have_not_expired(

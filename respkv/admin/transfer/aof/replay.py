@@ -148,14 +148,14 @@ class _Replay:
         writer = Writer(output, aux=self._aux)
         writer.add_libraries(self._shard.libraries())
         writer.add_declarations(self._shard.declarations())
-        for stored_in, stored_name, expire_ms, payload in self._shard.live_keys():
-            name = self._aliased.get(stored_name, stored_name)
-            is_short_string = payload[0] == STRING_CODE and len(payload) <= _PLACEHOLDER_BYTES_MAX
-            value = rdb.load(payload, UNLIMITED).content if is_short_string else b""
+        for key in self._shard.live_keys():
+            name, value = self._aliased.get(key.name, key.name), b""
+            if key.code == STRING_CODE and len(key.encoded) <= _PLACEHOLDER_BYTES_MAX:
+                value = rdb.load(key.payload, UNLIMITED).content
             if value.startswith(self._placeholder):
                 self._unsupported.add("key", value.removeprefix(self._placeholder).decode(errors="replace"), name)
             else:
-                writer.add(self._stored_in.index(stored_in), name, expire_ms, payload)
+                writer.add_encoded(self._stored_in.index(key.database), name, key.expire_ms, key.code, key.encoded)
         writer.close()
 
     def _restore(self, item: Item) -> None:

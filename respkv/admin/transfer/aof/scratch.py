@@ -12,7 +12,7 @@ from typing import Final
 
 import respkv.commands  # noqa: F401 - fills the table
 from respkv.admin.transfer.declarations import Command, declarations_of
-from respkv.admin.transfer.dumping import live_keys
+from respkv.admin.transfer.dumping import DumpedKey, live_keys
 from respkv.admin.transfer.rewriting import error_in
 from respkv.keyspace.values import STRING
 from respkv.reply import RespError
@@ -99,6 +99,6 @@ class ScratchShard:
     def declarations(self) -> list[Command]:
         return declarations_of(self._machine.db)
 
-    def live_keys(self) -> Iterator[tuple[int, bytes, int, bytes]]:
-        """Yields the database, name, expiry and DUMP payload of each key that has not expired by the system clock."""
+    def live_keys(self) -> Iterator[DumpedKey]:
+        """Yields each key that has not expired by the system clock."""
         return live_keys(self._machine.db, SYSTEM_CLOCK.unix_ms())

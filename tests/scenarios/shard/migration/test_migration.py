@@ -90,7 +90,7 @@ def test_staged_keys_are_invisible_until_the_handover(sim, database):
     assert {sim.on(2, "RANDOMKEY", database) for _ in range(10)} == {b"{two}k"}
     assert sim.on(2, "DBSIZE", database) == len(keys) == keys.estimate_count() == keys.expiry_figures()[0] == 1
     assert (keys.by_slot(), keys.count_in_slot(slot_of(b"g"))) == ({slot_of(b"two"): 1}, 0)
-    assert [name for _, name, _, _ in live_keys(target.db.reader(), target.time.now_ms())] == [b"{two}k"]
+    assert [key.name for key in live_keys(target.db.reader(), target.time.now_ms())] == [b"{two}k"]
     for policy in ("allkeys-random", "volatile-ttl"):
         assert victims(target.db, policy, 10, 5, random.Random(1)) == [target.db.database(database).stored(b"{two}k")]
     assert target.due(10) == []

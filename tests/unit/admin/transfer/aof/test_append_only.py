@@ -92,7 +92,7 @@ def test_maintenance_during_the_replay_loses_nothing(tmp_path: Path) -> None:
         shard = scratch.ScratchShard(engine)
         for batch in (f"RPUSH a {push}", f"RPUSH b {push}", f"DEL a; RPUSH c {push}; DEL c", *filler, "LPOP b"):
             assert shard.execute(commands(batch)) is None
-        found = {name: rdb.load(payload, 1 << 30).content for _, name, _, payload in shard.live_keys()}
+        found = {key.name: rdb.load(key.payload, 1 << 30).content for key in shard.live_keys()}
     assert found == {b"b": [item.encode() for item in items[1:]]}
 
 
