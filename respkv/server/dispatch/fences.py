@@ -10,9 +10,10 @@ as one merged pipeline, which keeps their order and shares a commit.
 
 A write is refused in two cases:
 
-- No fence ahead of it has been lifted for the cluster timeout. A client that has gone would not learn of that, so it
-  continues to wait for other departures while the node is ready.
+- No fence ahead of it has been lifted for the cluster timeout.
 - Its connection has a late write on a shard that it does not need. The connection's reads would wait with it.
+
+A client that has gone would not learn of a refusal, so its write waits instead, for as long as the node is ready.
 """
 
 from __future__ import annotations
@@ -201,7 +202,7 @@ class Fences:
         resumed = self._resumed
         if resumed is not None and resumed.connection is wait.connection and resumed.fence is not None:
             return True  # this write, or one before it in the backlog, has waited in vain
-        return any(late.handle not in self._shards_of(wait.keys) for late in wait.own)
+        return any(late.handle not in self._shards_of(wait.keys) for late in wait.own) and self._may_refuse(wait)
 
     def _number_of(self, connection: Connection) -> int:
         if self._resumed is not None and self._resumed.connection is connection:
@@ -238,8 +239,7 @@ class Fences:
                 self._resume(self._held.pop(wait.connection))
 
     def _may_refuse(self, wait: _Wait) -> bool:
-        is_unseen = wait.connection in self._departures and isinstance(wait.fence, Departure)
-        return not is_unseen or self._readiness.problem() is not None
+        return not wait.connection.has_departed or self._readiness.problem() is not None
 
     def _resume(self, wait: _Wait) -> None:
         if wait.connection.transport is not None:

@@ -6,6 +6,7 @@ from respkv.raft.messages import ACK
 from respkv.shard.protocol.messages import FORWARD
 from tests.scenarios.server.test_departed_writes import ENDS
 from tests.sim.cluster import Sim
+from tests.sim.costs import charge
 
 PUSH = "redis.call('RPUSH',KEYS[1],ARGV[1])"
 WRITES = {
@@ -93,12 +94,62 @@ def test_a_script_that_needs_another_shard_is_not_overtaken():
         assert sim.call("c", f"LRANGE {key} 0 -1") == [b"0", b"1", b"2", b"3"]
 
 
-def test_a_write_behind_one_that_has_timed_out_waits_for_its_shard():
+def test_a_write_behind_one_that_has_timed_out_waits_for_as_long_as_the_node_is_ready():
     with Sim(shards=3, cluster_timeout_ms=500) as sim:
         (key,), (other,), late = sim.keys_of_shard(1), sim.keys_of_shard(2), sim.hold_from(FORWARD, "c", "a")
         assert sim.send("c", f"MSET {key} old {other} old").outcome() == "TIMEOUT"
         sim.send("c", f"SET {key} new").socket.close()
-        sim.run(0.2)
+        sim.run(1.2)
         late.release()
         sim.run(0.5)
         assert sim.call("b", f"GET {key}") == b"new"
+
+
+def test_a_write_waits_for_its_own_clients_late_write_on_another_shard():
+    with Sim(shards=3, cluster_timeout_ms=500) as sim:
+        (key,), (other,), late = sim.keys_of_shard(0), sim.keys_of_shard(2), sim.hold_from(FORWARD, "c", "a")
+        sim.send("c", f"SET {key} 1", "UNSUBSCRIBE", f"SET {other} 2").socket.shutdown(0)
+        sim.run(0.7)
+        assert sim.call("b", f"GET {other}") is None
+        late.release()
+        sim.run(0.5)
+        assert sim.call("b", f"MGET {key} {other}") == [b"1", b"2"]
+
+
+def test_a_close_behind_unread_commands_counts():
+    with Sim(cluster_timeout_ms=200) as sim:
+        charge(sim.world, lambda *_: 0.0)  # for the kernel's report of a close
+        sim.send("a", *["INCR key", "UNSUBSCRIBE"] * 150).socket.shutdown(0)
+        sim.run(0.01)
+        second = sim.send("a", *["INCR key"] * 600)
+        sim.run(0.01)
+        second.send("INCR key")
+        sim.run(0.01)
+        second.socket.shutdown(0)
+        sim.run(3)
+        assert sim.call("a", "GET key") == b"751"
+
+
+def test_a_node_that_is_cut_off_keeps_no_departures():
+    with Sim(cluster_timeout_ms=500) as sim:
+        sim.isolate("c")
+        for value in range(20):
+            sim.send("c", f"SET key {value}").socket.close()
+            sim.run(0.1)
+        sim.run_until(lambda: not sim["c"].server.clients, 10)
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_script_that_is_lost_with_its_leader_takes_no_other_write_along(shards):
+    with Sim(shards=shards) as sim:
+        (key,), commits = sim.keys_of_shard(0), sim.hold(ACK)
+        for line in (f"RPUSH {key} 0", f"RPUSH {key} 1", f"EVAL {PUSH} 1 {key} lost", f"RPUSH {key} 2"):
+            sim.send("c", line).socket.shutdown(0)
+            sim.run(0.01)
+        late = sim.hold_from(FORWARD, "c", "a")
+        commits.release()
+        sim.run(0.05)
+        sim["a"].pause()
+        late.release()
+        sim.run(4)
+        assert sim.call("c", f"LRANGE {key} 0 -1") == [b"0", b"1", b"2"]

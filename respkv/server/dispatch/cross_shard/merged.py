@@ -10,6 +10,7 @@ pipeline too (`respkv.server.dispatch.fences`). It is submitted as the last clie
 | has taken long, and commits only its first units      | the rest is submitted                                       |
 | is rolled back, because a script needs another shard  | the units before it are submitted again, and then the rest  |
 | is rolled back, because a script was killed           | the same, but that script's unit gets the error             |
+| has scripts, and its leader may have hung             | those units get the error, and the others are submitted     |
 | gets TIMEOUT, or a shard is unavailable               | all remaining units get that error                          |
 | is refused otherwise, as for OOM                      | it is halved, until the error concerns a single unit        |
 
@@ -156,6 +157,8 @@ class MergedPipeline:
             if type(result) is list:
                 yield from self._answer(units, result)
                 count = min(count_max, 2 * (self._answered - first))  # so that no long rest is sent over and over
+            elif result == errors.script_lost() and any(unit.has_script for unit in units):
+                yield from self._skip_scripts(first + len(units))
             elif _fails_the_rest(result):
                 self._fail(len(self._units), result)
             elif (aborted := aborted_unit(result)) is not None:
@@ -175,6 +178,13 @@ class MergedPipeline:
             yield from self._run(index + 1)
         else:
             self._fail(index + 1, error)
+
+    def _skip_scripts(self, end: int) -> Steps[None]:
+        """Fails the units with scripts before index `end`, which may have made a leader hang. Those between run."""
+        for index in range(self._answered, end):
+            if self._units[index].has_script:
+                yield from self._run(index)
+                self._fail(index + 1, errors.script_lost())
 
     def _when_ready(self, units: list[Unit]) -> Steps[list[Unit]]:
         """Waits until `units` may be submitted. Returns those to submit now, or none to drop the next client's."""
