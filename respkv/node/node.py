@@ -68,8 +68,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-STOP_S = 5.0
-POP_STOP_S = 15.0  # more, for pops in flight; service managers kill the node after 30 seconds
+POP_STOP_S = 15.0  # beyond `node_stop_s`, for pops in flight; service managers kill the node after 30 seconds
 FILES_CHECK_S = 0.1
 JOIN_S = 4.0  # peers redial at least once a second
 TRIM_PASSES = 40  # the minimum number of maintenance passes between two heap trims
@@ -434,12 +433,14 @@ class Node:
         self._listeners.close()
         server.acks.stop()
         server.shared_users.stop()
-        deadline = self._clock.now() + STOP_S
+        deadline = self._clock.now() + self._tunables.node_stop_s
         await self._wait_while(self._is_transferring, deadline)
         for connection in list(server.clients.values()):
             connection.close_when_drained()
         await self._wait_while(self._busy, deadline)
-        await self._wait_while(server.has_pending_pops, deadline + POP_STOP_S)
+        if server.has_pending_pops():
+            log.info("pops_awaited", node=self.config.node)
+            await self._wait_while(server.has_pending_pops, deadline + POP_STOP_S)
         if server.has_pending_pops():
             log.error("pops_abandoned", reason="the node stops before their outcome is known")
         core.vetting.stopping()

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import signal
-import time
 from pathlib import Path
 
-from respkv.node.node import STOP_S
+from respkv.tunables import Tunables
 from tests.support.cluster import running_cluster, wait_until
 from tests.support.wire import Wire
 
 
 def test_a_pop_outlasts_the_usual_wait_of_a_stopping_node(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, shards=1) as cluster:
+    with running_cluster(tmp_path, shards=1, tunables=Tunables(node_stop_s=0.1)) as cluster:
         leader, followers = cluster.leader(0), cluster.followers(0)
         leader.call("RPUSH", "q", "a", "b")
         with Wire(leader.port) as worker:
@@ -20,9 +19,9 @@ def test_a_pop_outlasts_the_usual_wait_of_a_stopping_node(tmp_path: Path) -> Non
             for each in followers:
                 each.freeze()
             worker.send("LPOP q")
-            time.sleep(0.1)
+            wait_until(lambda: "cmdstat_lpop" in str(leader.call("INFO", "commandstats")), "the pop is submitted")
             leader.signal(signal.SIGTERM)
-            time.sleep(STOP_S + 1)
+            wait_until(lambda: "pops_awaited" in leader.log(), "the usual wait has ended")
             for each in followers:
                 each.thaw()
             is_served = worker.rest() == b"$1\r\na\r\n"
