@@ -199,7 +199,7 @@ class ReadView:
     def _has_large_value(self, key: bytes) -> bool:
         """Whether the value is large, which it can be although its records are small, as after SETRANGE."""
         found = self._find(key)
-        return isinstance(found, Patch | Measure) and length_of(found) > WHOLE_BYTES_MAX
+        return found is not None and (len(found) if isinstance(found, bytes) else length_of(found)) > WHOLE_BYTES_MAX
 
     def expire_at_ms(self, key: bytes) -> int:
         """When `key` expires, in milliseconds on the clock of `now_ms`; `NO_EXPIRY` if it has no expiry or is

@@ -152,8 +152,8 @@ def test_a_string_is_read_in_one_step_and_stays_cached_when_its_expiry_changes(
             assert engine.get_plain(0, b"0key", partial(int, now_ms)) == expected
 
 
-def test_a_string_with_deltas_is_read_in_one_step_until_it_exceeds_64_kib(open_at: Open) -> None:
-    engine, value = open_at(cache_bytes=1 << 20), bytes(60_000)
+def test_a_string_with_deltas_is_read_in_one_step_until_it_exceeds_1_mib(open_at: Open) -> None:
+    engine, value = open_at(cache_bytes=4 << 20), bytes((1 << 20) - 5536)
     put(engine, b"0key", value=value)
     for data in (b"a", b"b" * 5535, b"c"):
         assert engine.get_plain(0, b"0key") == engine.cache.get_cached(b"0key") == value

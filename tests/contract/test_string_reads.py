@@ -1,4 +1,4 @@
-"""Tests that a GET of up to 64 KiB needs no execution of the command, and behaves as on the general route."""
+"""Tests that a GET of up to 1 MiB needs no execution of the command, and behaves as on the general route."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.sim import cold
 from tests.sim.cluster import Sim
 
 BATCHED, GENERAL = 10_000_000, 999  # a slow log threshold below one millisecond forces the general route
-VALUES = {f"app:{size}": b"v" * size for size in (200, 5000, 64 << 10)}
+VALUES = {f"app:{size}": b"v" * size for size in (200, 5000, 100_000)}
 GETS = [f"GET {key}" for key in VALUES]
 
 
@@ -66,8 +66,8 @@ def test_a_command_that_loads_a_medium_string_caches_it():
         wire = connect(sim, "a", 0)
         assert wire("GETEX app:5000 EX 1000") == VALUES["app:5000"]
         assert sim.replica("a").engine.cache.get_cached(b"app:5000")[1] == VALUES["app:5000"]
-        wire.pipeline("MULTI", "APPEND app:65536 x", "SETRANGE app:5000 0 x", "MGET app:5000 app:65536", "EXEC")
-        assert wire.pipeline(*GETS[1:]) == [b"x" + b"v" * 4999, VALUES["app:65536"] + b"x"]
+        wire.pipeline("MULTI", "APPEND app:100000 x", "SETRANGE app:5000 0 x", "MGET app:5000 app:100000", "EXEC")
+        assert wire.pipeline(*GETS[1:]) == [b"x" + b"v" * 4999, VALUES["app:100000"] + b"x"]
 
 
 def observe(slower_than_us, shards, policy):
@@ -75,7 +75,7 @@ def observe(slower_than_us, shards, policy):
     with Sim(nodes=1, shards=shards, slowlog_slower_than_us=slower_than_us) as sim:
         admin, wire = sim.client("a"), connect(sim, "a", 1)
         admin.config_set("maxmemory-policy", policy, "lfu-log-factor", 0, "maxmemory", "1gb")
-        wire.pipeline("CLIENT TRACKING ON", "HSET app:hash a b", ["SET", "app:large", bytes(70_000)])
+        wire.pipeline("CLIENT TRACKING ON", "HSET app:hash a b", ["SET", "app:large", bytes(1_100_000)])
         reads, seen = [*GETS, "GET app:hash", "GET app:large", "GET app:none", "GET other"], []
         for change in ("EXPIRE app:5000 1000", "PERSIST app:5000", "APPEND app:5000 x", "DEL app:5000"):
             seen += [*map(wire, reads), *wire.pipeline(*reads)]
@@ -90,3 +90,14 @@ def observe(slower_than_us, shards, policy):
 @pytest.mark.parametrize(("shards", "policy"), [(1, "allkeys-lfu"), (3, "noeviction")])
 def test_both_routes_agree_on_replies_tracking_statistics_and_usage(shards, policy):
     assert observe(BATCHED, shards, policy) == observe(GENERAL, shards, policy)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_caching_a_sparse_string_does_not_change_its_fingerprint(engine):
+    with Sim(nodes=1, engine=engine) as sim:
+        sim.connect("a").pipeline(["SET", "k", bytes(2000)], "SETRANGE k 500000 x")
+        machine = sim.replica("a").machine
+        before = machine.db.fingerprint(b"k")
+        assert machine.cache.get_cached(b"k") is None
+        assert sim.call("a", "GET k") == machine.cache.get_cached(b"k") == bytes(500_000) + b"x"
+        assert machine.db.fingerprint(b"k") == before

@@ -68,7 +68,7 @@ class BitcaskReader(RecordReader):
     def get_plain(
         self, bucket: int, key: bytes, now_ms: Callable[[], int] = end_of_time
     ) -> bytes | Literal[False] | None:
-        """A shortcut for GET: returns the value of a string of up to about 64 KiB, or None if `key` is absent.
+        """A shortcut for GET: returns the value of a short or medium string, or None if `key` is absent.
 
         Returns False if the string has expired by the clock `now_ms`, and for any other value, which the caller must
         read with `get`. Raises `Damaged` if a record is corrupt.

@@ -88,7 +88,7 @@ def test_a_missing_file_descriptor_fails_only_the_read_of_the_large_value(read_m
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     with Sim(read_mode=read_mode) as sim:
-        sim.call("a", [b"SET", b"large", bytes(100_000)])
+        sim.call("a", [b"SET", b"large", bytes(1_100_000)])
         with monkeypatch.context() as patch:
             patch.setattr(sim.replica("a").machine, "large_value", refuse)
             assert str(sim.call("b", "GET large")) == "ERR the value cannot be read now: Too many open files; try again"

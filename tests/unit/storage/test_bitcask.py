@@ -52,20 +52,20 @@ def test_put_get_and_delete(tmp_path: Path) -> None:
         assert cask.expires == {}
 
 
-def test_get_plain_without_a_clock_returns_only_strings_of_up_to_64_kib_without_expiry(tmp_path: Path) -> None:
+def test_get_plain_without_a_clock_returns_only_strings_of_up_to_1_mib_without_expiry(tmp_path: Path) -> None:
     with Bitcask(tmp_path, buckets=4) as cask:
         batch = cask.batch()
         batch.put(b"plain", b"value")
         batch.put(b"empty", b"")
         batch.put(b"soon", b"value", expire_ms=9)
         batch.put(b"list", b"value", type=2)
-        batch.put(b"large", b"x" * 70_000)
+        batch.put(b"large", b"x" * 1_100_000)
         cask.commit(batch, 1, 1, 1)
         answers = {key: cask.get_plain(cask.bucket_of(key), key) for key in [*cask, b"absent"]}
         assert answers == {
             b"plain": b"value", b"empty": b"", b"soon": False, b"list": False, b"large": False, b"absent": None
         }  # fmt: skip
-        assert cask.get(b"large") == Record(1, 0, b"x" * 70_000)
+        assert cask.get(b"large") == Record(1, 0, b"x" * 1_100_000)
         assert cask.get(b"list") == Record(2, 0, b"value")
 
 
