@@ -125,6 +125,8 @@ class Resizer:
         fd = self._disk.open(path)  # a separate descriptor, because each one reports a disk error only once
         try:
             for offset in range(start, end, _ZERO_FILL_STEP_BYTES):
+                if self._has_failed():  # the space will not be used, and a node that stops waits for this job
+                    break
                 self._disk.clear(fd, offset, min(offset + _ZERO_FILL_STEP_BYTES, end))
                 self._disk.sync(fd)
         finally:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from respkv.fileio.checksum import crc32
+from respkv.fileio.disk import Disk
 from respkv.raft import receipt
 from respkv.raft.journal import Journal
 from respkv.raft.journal_files import CLEARED_BYTES, JournalInUse
@@ -112,6 +113,15 @@ def test_frames_use_only_the_zero_filled_part_of_the_first_segment(tmp_path: Pat
     ends = [frame.offset + len(frame.body) for frame in scan(tmp_path)[0] if frame.file == first]
     assert (max(ends) > CLEARED_BYTES + (1 << 20)) == (outcome is None)
     check_survives_reopening(journal, tmp_path)
+
+
+def test_closing_the_journal_ends_its_zero_fill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    journal, steps = opened(tmp_path, segment_bytes=CLEARED_BYTES + (8 << 20)), []
+    with monkeypatch.context() as patched:
+        patched.setattr(Disk, "clear", lambda *step: (steps.append(step), journal.close()))
+        journal.resizer.zero_fill_tail(lambda job, done: done(job()))
+    assert len(steps) == 1
+    opened(tmp_path).close()
 
 
 def test_truncation_survives_and_so_does_what_was_written_in_its_place(
