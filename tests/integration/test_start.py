@@ -26,6 +26,7 @@ OF_OTHERS = {
     "cyclopts", "respkv.cli.commands", "respkv.cli.status", "respkv.admin.client",  # interactive commands
     "prometheus_client", "wsgiref", "http", "email", "respkv.server.metrics.prometheus",  # the metrics endpoint
     "tomlkit", "respkv.config.rewrite",  # CONFIG REWRITE
+    "rich", "pygments", "cryptography",  # optional in structlog and PySyncObj
     "multiprocessing", "hypothesis", "pytest", "unittest",
 }  # fmt: skip
 
