@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Any
 
 WAIT_S = 15
@@ -120,15 +121,21 @@ def celery_worker(url: str, transport_options: dict[str, object]) -> None:
 
 
 def celery_at(url: str, **transport_options: object) -> Step:
-    from celery import chord
+    from celery import chord, exceptions
 
     tasks = celery_app(url, transport_options).tasks
     task, total, flaky = tasks["double"], tasks["add_up"], tasks["flaky"]
 
+    def value_of(result: Any) -> Any:
+        """After a disconnect, Celery reads before it subscribes. Only another `get` finds a result stored between."""
+        with suppress(exceptions.TimeoutError):
+            return result.get(timeout=WAIT_S)
+        return result.get(timeout=1)
+
     def step(number: int) -> None:
-        assert task.delay(number).get(timeout=WAIT_S) == double(number)
-        assert chord((task.s(each) for each in range(5)), total.s())().get(timeout=WAIT_S) == 20
-        assert flaky.delay().get(timeout=WAIT_S) == 7
+        assert value_of(task.delay(number)) == double(number)
+        assert value_of(chord((task.s(each) for each in range(5)), total.s())()) == 20
+        assert value_of(flaky.delay()) == 7
 
     def work() -> None:
         """Each worker gets a new process, because one that is restarted in the same process can hang."""
