@@ -159,6 +159,7 @@ class Node:
         await core.peers.start(config.bind_addresses, config.peer_port, core.gossip)
         await self._join_or_refuse()
         _tune_garbage_collector()
+        platform.keep_heap()
         if self._is_on_fuse:
             self._keep_running(self._directory.run())
         self._keep_running(self._watch_files())

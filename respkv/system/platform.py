@@ -27,6 +27,8 @@ from typing import Any, Final
 PROC: Final = Path("/proc")
 CORRUPTION_ERRORS: Final = (errno.EUCLEAN,) if hasattr(errno, "EUCLEAN") else ()
 """The error numbers, besides those of POSIX, with which a file system reports that its own structures are corrupt."""
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_KEPT_BLOCK_BYTES, _KEPT_HEAP_BYTES = 16 << 20, 32 << 20
 _PR_SET_THP_DISABLE: Final = 41
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _COPIED_BYTES_MAX: Final = 256 << 10
@@ -421,6 +423,16 @@ def resident_bytes() -> tuple[int, int]:
         return peak_resident_bytes(), 0
     page_bytes = resource.getpagesize()
     return int(words[1]) * page_bytes, int(words[2]) * page_bytes
+
+
+def keep_heap() -> None:
+    """Makes the C allocator keep up to 32 MiB of freed memory (glibc's mallopt). The fallback does nothing.
+
+    By default it may return memory at once, so that each large request or reply faults its pages in again.
+    """
+    with suppress(OSError, AttributeError):
+        _libc().mallopt(_M_MMAP_THRESHOLD, _KEPT_BLOCK_BYTES)
+        _libc().mallopt(_M_TRIM_THRESHOLD, _KEPT_HEAP_BYTES)
 
 
 def trim_heap() -> None:

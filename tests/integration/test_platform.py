@@ -6,11 +6,13 @@ import fcntl
 import os
 import re
 import resource
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from platform import libc_ver
 from types import SimpleNamespace
 
 import pytest
@@ -20,6 +22,7 @@ import respkv
 from respkv.system import platform
 from tests.docs.cli import subcommands
 from tests.support.cluster import free_ports, wait_until
+from tests.support.wire import Wire
 
 LINUX_ONLY = {
     "time": ["CLOCK_BOOTTIME"],
@@ -218,3 +221,20 @@ def test_data_ranges_cover_all_data(system: str, tmp_path: Path, monkeypatch: py
         assert found.replace(b"\0", b"") == b"datadata"
         assert system == "linux" or ranges == [(5, 4 << 20)]
         assert list(platform.data_ranges(file.fileno(), 5, 5)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(libc_ver()[0] != "glibc", reason="other allocators have other rules")
+def test_repeated_large_replies_reuse_their_memory() -> None:
+    with respkv.Server() as server, server.client() as client, ExitStack() as stack:
+        client.set("value", bytes(20_000))
+        pid, faults = client.info("server")["process_id"], []
+        wires = [stack.enter_context(Wire(server.port)) for _ in range(50)]
+        for _ in range(10):
+            os.kill(pid, signal.SIGSTOP)  # so that it finds all requests waiting, as a busy node does
+            for wire in wires:
+                wire.send(["MGET", *["value"] * 10])
+            os.kill(pid, signal.SIGCONT)
+            assert all(len(wire.reply()) == 10 for wire in wires)
+            faults.append(int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[7]))
+    assert faults[-1] - faults[1] < 8 * 50 * 10  # each reply has 50 pages
