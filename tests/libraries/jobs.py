@@ -154,7 +154,7 @@ def dramatiq(port: int) -> Step:
     from dramatiq.results.backends import RedisBackend
 
     broker = RedisBroker(port=port)
-    broker.add_middleware(Results(backend=RedisBackend(port=port)))
+    broker.add_middleware(Results(backend=RedisBackend(port=port, socket_timeout=2 * WAIT_S)))
     dramatiq.set_broker(broker)
     task = dramatiq.actor(double, store_results=True)
     dramatiq.Worker(broker, worker_threads=2).start()

@@ -47,7 +47,10 @@ AT_FAILOVER = {
 }
 
 # A leader's failure disconnects subscribers, which miss the messages that are published until they are back.
-WHEN_DISCONNECTED = {"socket.io": "a message is lost", "channels_pubsub": "TimeoutError"}
+WHEN_DISCONNECTED = {
+    "socket.io": "a message is lost",
+    "channels_pubsub": r"TimeoutError|readuntil\(\) called while another",  # two of its tasks reconnect at once
+}
 
 # Celery counts a chord's results with scripts. If one fails, it reports only the class of the error.
 SCRIPT_LOST = re.compile(r"the leader was lost while it was handling this script|^ChordError: .*ClusterDownError")
@@ -101,7 +104,7 @@ def is_expected_at_failover(cluster: TestCluster, name: str, error: str) -> bool
     """Whether the library `name` may raise `error` although its own node has stayed up."""
     if SCRIPT_LOST.search(error):
         return any(has_deposed_leader(node.log()) for node in cluster.nodes)
-    if name in WHEN_DISCONNECTED and WHEN_DISCONNECTED[name] in error:
+    if name in WHEN_DISCONNECTED and re.search(WHEN_DISCONNECTED[name], error):
         return any("subscribers_disconnected" in node.log() for node in cluster.nodes)
     return name in AT_FAILOVER and error.startswith(AT_FAILOVER[name])
 
