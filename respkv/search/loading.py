@@ -7,7 +7,6 @@ of all its values. A number outside such an array is formatted as in Redis, unle
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from enum import Enum
 from typing import Any, Final
 
@@ -50,7 +49,8 @@ def returned(
     """Like `load`, but a short number is not formatted yet, and None is a JSON null."""
     field = definition.field_named(name)
     if not definition.on_json:
-        if (text := load(definition, content, name, dialect, check)) is None:
+        text: bytes | None = content.get(name if field is None else field.identifier)
+        if text is None:
             return Absent.VALUE
         return _number(text) if isinstance(field, NumericField) else text
     if not (values := _values(definition, content, name, check)):
@@ -69,10 +69,10 @@ def returned(
 
 
 def _number(text: bytes) -> bytes | float:
-    with suppress(ValueError):  # a NOINDEX field may hold any text
-        if len(text) <= _NUMBER_DIGITS_MAX:
-            return float(text)
-    return text
+    try:
+        return float(text) if len(text) <= _NUMBER_DIGITS_MAX else text
+    except ValueError:  # a NOINDEX field may hold any text
+        return text
 
 
 def expanded(definition: Definition, content: Json, name: bytes, check: Check, charge: Callable[[int], None]) -> Any:

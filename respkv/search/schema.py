@@ -105,6 +105,10 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True, dic
         """The `identifiers`. Its intersection with the keys of a dict iterates over the smaller of the two."""
         return dict.fromkeys(self.identifiers).keys()
 
+    @cached_property
+    def by_name(self) -> dict[bytes, AnyField]:
+        return {field.name: field for field in self.fields}
+
     def extends(self, earlier: Definition) -> bool:
         """Whether this is `earlier` with further fields."""
         shortened = replace(self, fields=self.fields[: len(earlier.fields)], scanned_fields=earlier.scanned_fields)
@@ -115,4 +119,4 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True, dic
         return self.scanned_fields is not UNSET and self.scanned_fields <= len(earlier.fields) and self.extends(earlier)
 
     def field_named(self, name: bytes) -> AnyField | None:
-        return next((field for field in self.fields if field.name == name), None)
+        return self.by_name.get(name)

@@ -79,7 +79,7 @@ class _Aggregation:
         self._request = request
         self._view = view
         self._definition = view.index.definition
-        self._fields = {field.name: field for field in self._definition.fields}
+        self._fields = self._definition.by_name
         self._verbatim = _verbatim_fields(self._definition)
         self._budget = Budget(view.check, limits=request.limits)
         self._selection = view.index.select(
@@ -357,7 +357,7 @@ def _verbatim_fields(definition: Definition) -> dict[bytes, AnyField]:
     The column of a field that was added with SKIPINITIALSCAN may lack some.
     """
     scanned = definition.fields[: None if definition.scanned_fields is UNSET else definition.scanned_fields]
-    fields = [
+    fields: list[AnyField] = [
         field
         for field in scanned
         if isinstance(field, NumericField)

@@ -43,6 +43,21 @@ def test_a_path_gives_its_first_value_or_from_dialect_3_on_all(
     assert [load(DOCUMENTS, DOCUMENT, name, dialect, check) for dialect in (2, 3)] == [in_dialect_2, in_dialect_3]
 
 
+def test_finding_a_field_does_not_visit_the_others() -> None:
+    compared = []
+
+    class Name(bytes):
+        __hash__ = bytes.__hash__
+
+        def __eq__(self, other: object) -> bool:
+            compared.append(other)
+            return super().__eq__(other)
+
+    wide = parse_create([b"FT.CREATE", b"idx", b"SCHEMA", *[word for n in range(50) for word in (b"f%d" % n, b"TAG")]])
+    assert load(wide, {b"f49": b"last"}, Name(b"f49"), 2, check) == b"last"
+    assert set(compared) == {b"f49"}
+
+
 def test_a_whole_document_is_named_by_the_root_path() -> None:
     assert [load_all(DOCUMENTS, {"a": 1}, dialect, lambda: None) for dialect in (2, 3)] == [
         {b"$": b'{"a":1}'},
