@@ -100,6 +100,15 @@ def test_a_radius_is_inclusive_and_not_rounded() -> None:
     assert vectors.within(bytes(8), 4 - 1e-12, ALL, no_check) == {}
 
 
+def test_only_the_nearest_documents_are_sorted() -> None:
+    vectors, compared = open_vectors(vector_field()), set()
+    for number in range(500):
+        put(vectors, number, [500 - number, 0])
+    found = vectors.nearest(bytes(8), 3, ALL, no_check, key_of=compared.add)
+    assert list(found) == [499, 498, 497]
+    assert compared == set(found)
+
+
 def test_ties_are_ordered_by_key() -> None:
     vectors = open_vectors(vector_field())
     for number in range(5000):

@@ -194,6 +194,8 @@ class FlatVectors(Vectors):
         found: dict[int, float] = {}
         bound = math.inf
         for numbers, distances in self._scan(vector, candidates, check):
+            if bound == math.inf:
+                bound = _bound_of_nearest(numbers, distances, count)
             _collect(found, numbers, distances, bound)
             if len(found) >= 2 * count:
                 found = _smallest(found, count, key_of, check)
@@ -234,6 +236,14 @@ class FlatVectors(Vectors):
             yield take(self._first_row, to_array(numbers[start : start + CHUNK_ITEMS]))
         others = (row for number in numbers & self._with_other_rows for row in self._other_rows[number])
         yield from map(np.array, in_chunks(others, check))
+
+
+def _bound_of_nearest(numbers: Array, distances: Array, count: int) -> float:
+    """A distance within which there are `count` of these documents, so that the others need not be sorted."""
+    if len(distances) <= count:
+        return math.inf
+    nearest = distances.argpartition(count - 1)[:count]
+    return float(distances[nearest[-1]]) if len(set(numbers[nearest].tolist())) == count else math.inf
 
 
 def _collect(found: dict[int, float], numbers: Array, distances: Array, bound: float) -> None:
