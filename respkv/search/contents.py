@@ -198,8 +198,10 @@ class Contents:
         return self.read(key, attempt)
 
     def _parse(self, page: Document, shares: bool) -> Any:
+        if page.size_bytes < LARGE_BYTES:
+            return self._borrow(page.peek(self.before_parsing), page.size_bytes, None)
         page.parse(self.before_parsing)
-        if not shares or page.size_bytes < LARGE_BYTES or self._db is None:
+        if not shares or self._db is None:
             return self._borrow(page.value, page.size_bytes, None)
         with suppress(ColdRead):
             without_waiting(self._engine.fetcher, partial(self._db.writer_pages.offer, page))

@@ -26,11 +26,10 @@ class ParsedDocuments:
         """Parses a page that was just loaded, and that nobody else uses. Its value is valid within the block."""
         earlier_hash, earlier = self._take(page.key)
         if page.size_bytes < LARGE_BYTES or not page.stored_image:
-            _parse(page, before_parsing, None)
-            yield page.value
+            yield _within_memory(page.peek, before_parsing)
             return
         image_hash = hash(page.stored_image)
-        _parse(page, before_parsing, earlier if earlier_hash == image_hash else None)
+        _within_memory(page.parse, before_parsing, earlier if earlier_hash == image_hash else None)
         yield page.value
         self.discard(page.key)
         self._pages[page.key] = image_hash, page
@@ -49,8 +48,8 @@ class ParsedDocuments:
         self._take(key)
 
 
-def _parse(page: Document, before_parsing: Callable[[int], None], earlier: Document | None) -> None:
+def _within_memory(parse: Callable[..., Json], *arguments: object) -> Json:
     try:
-        page.parse(before_parsing, earlier)
+        return parse(*arguments)
     except MemoryError:  # unlike a bug, this must not fail the index for good
         raise errors.out_of_memory() from None

@@ -124,6 +124,13 @@ class Document(Page):
             expansion = _blend(expansion, len(text), history)
         self.value, self.expansion, self.stored_image = value, expansion, b""
 
+    def peek(self, before_parsing: Callable[[int], None]) -> Any:
+        """Returns the parsed document of a page that is not cached. Estimating its memory would double the cost."""
+        if not self.expansion and not self.stored_image:
+            return decode(self.text, before_parsing)
+        self.parse(before_parsing)
+        return self.value
+
     def lend(self) -> Loan:
         """Lends the parsed document to a reader that may be suspended while commands change this page."""
         loan = (self.loan and self.loan()) or Loan()

@@ -60,6 +60,12 @@ def returned(shard: OneShard, index: str, name: str) -> dict[bytes, bytes]:
     return shard(f"FT.SEARCH {index} * RETURN 1 {name}").resp2[2]
 
 
+def test_the_memory_of_a_document_that_is_not_kept_is_not_estimated(shard: OneShard, monkeypatch) -> None:
+    shard([b"JSON.SET", b"doc", b"$", serialize({"color": "red"})])
+    monkeypatch.setattr(document_pages, "_expansion", Mock(side_effect=AssertionError))
+    assert returned(shard, "docs", "color") == {b"color": b"red"}
+
+
 def test_queries_and_commands_share_one_parse(shard: OneShard, monkeypatch) -> None:
     store(shard, "red")
     assert returned(shard, "docs", "color") == {b"color": b"red"}
