@@ -101,6 +101,18 @@ class _Archiver:
         )
 
 
+@contextmanager
+def archiving(target: Target, directory: Path, code: Path = peers.REPOSITORY) -> Iterator[_Archiver]:
+    """Runs an archiver. It has a base copy when the block begins, and every write when the block has ended."""
+    path, log = directory / "archive", directory / "archiver.log"
+    command = [*_RESPKV, "backup", "run", str(path), "--url", _url(target)]
+    with running(command, code, log, signal.SIGTERM, environment({})) as process:
+        archiver = _Archiver(process, log, path)
+        archiver.catch_up()
+        yield archiver
+        archiver.catch_up()
+
+
 @dataclass
 class _Rounds:
     """The measurements of one workload.
@@ -145,15 +157,9 @@ class BackupBench:
 
     @contextmanager
     def _archiving(self, target: Target, directory: Path) -> Iterator[_Archiver]:
-        """Runs an archiver. It has a base copy when the block begins, and every write when the block has ended."""
         self.bench.progress("taking a base copy")
-        path, log = directory / "archive", directory / "archiver.log"
-        command = [*_RESPKV, "backup", "run", str(path), "--url", _url(target)]
-        with running(command, peers.REPOSITORY, log, signal.SIGTERM, environment({})) as process:
-            archiver = _Archiver(process, log, path)
-            archiver.catch_up()
+        with archiving(target, directory) as archiver:
             yield archiver
-            archiver.catch_up()
 
     def _run(self, target: Target, load: Load) -> Sample:
         sample = self.bench.run(target, load)

@@ -90,7 +90,7 @@ def _is_indexed(node: Target, *, with_graphs: bool = True) -> bool:
     return info["search_indexing"] == info["search_pending_keys"] == "0" and (has_graphs or not with_graphs)
 
 
-def _wait_until_indexed(node: Target, *, with_graphs: bool = True) -> None:
+def wait_until_indexed(node: Target, *, with_graphs: bool = True) -> None:
     wait_until(partial(_is_indexed, node, with_graphs=with_graphs), "indexing has finished", WAIT_S)
 
 
@@ -113,7 +113,7 @@ def _cost_us(node: Target, commands: list[Command], *, is_pipelined: bool) -> fl
         pipeline(node.port, commands)
     else:
         round_trips(node.port, commands)
-    _wait_until_indexed(node)
+    wait_until_indexed(node)
     return (cpu_seconds(node.processes) - before) / len(commands) * 1e6
 
 
@@ -163,7 +163,7 @@ def measure_tags(directory: Path, scale: float) -> Iterator[str]:
             node = nodes[count] = running.enter_context(_start(directory / str(count)))
             _create_index(node, "doc", ["owner", "state"])
             pipeline(node.port, (_hset(f"doc:{number}", _tags(number)) for number in range(count)))
-            _wait_until_indexed(node)
+            wait_until_indexed(node)
         for query, matches in (("@owner:{user%d}", MATCHES), ("@state:{open} @owner:{user%d}", MATCHES // 2)):
             costs: dict[int, list[float]] = defaultdict(list)
             for _ in range(ROUNDS):
@@ -210,7 +210,7 @@ def measure_queries(directory: Path, scale: float) -> Iterator[str]:
             )
             pipeline(node.port, (_hset(f"doc:{number}", record) for number, record in enumerate(records)))
             _create_index(node, "doc", ["owner", "created", "title", "body"])
-            _wait_until_indexed(node)
+            wait_until_indexed(node)
         for name, (verb, *words) in QUERY_CASES.items():
             commands: list[Command] = [[verb, "doc", *words, "TIMEOUT", "0"]] * _scaled(REPETITIONS, scale, 2)
             total = ask(nodes[0].port, *commands[0])[0]
@@ -240,7 +240,7 @@ def measure_small(directory: Path, scale: float) -> Iterator[str]:
         records = (_record(n, rng) | {"created": n, "title": _text(rng, TITLE_WORDS)} for n in range(count))
         pipeline(node.port, (_hset(f"doc:{number}", record) for number, record in enumerate(records)))
         _create_index(node, "doc", ["title", *FIELDS])
-        _wait_until_indexed(node)
+        wait_until_indexed(node)
         for name, case in SMALL_CASES.items():
             queries = map(case, range(_scaled(QUERIES, scale, 2)))
             commands: list[Command] = [[verb, "doc", *words] for verb, *words in queries]
@@ -268,7 +268,7 @@ def measure_vectors(directory: Path, scale: float) -> Iterator[str]:
         unindexed_s, unindexed_bytes, started = time.monotonic() - started, private_bytes(node), time.monotonic()
         schema = f"group TAG v VECTOR HNSW 6 TYPE FLOAT32 DIM {DIMENSIONS} DISTANCE_METRIC COSINE"
         ask(node.port, *f"FT.CREATE doc PREFIX 1 doc: SCHEMA {schema}".split())
-        _wait_until_indexed(node, with_graphs=False)
+        wait_until_indexed(node, with_graphs=False)
         exact_s = time.monotonic() - started
         pings = ping(node.port, partial(_is_indexed, node), WAIT_S)
         yield (
@@ -279,9 +279,9 @@ def measure_vectors(directory: Path, scale: float) -> Iterator[str]:
         _kill(node)
     started = time.monotonic()
     with _start(directory) as node:
-        _wait_until_indexed(node, with_graphs=False)
+        wait_until_indexed(node, with_graphs=False)
         exact_s = time.monotonic() - started - unindexed_s
-        _wait_until_indexed(node)
+        wait_until_indexed(node)
         graph_s, resident = time.monotonic() - started - unindexed_s, (private_bytes(node) - unindexed_bytes) / count
         yield (
             f"    after kill -9: queries {exact_s:.1f} s and graph {graph_s:.1f} s later than a start without the "
@@ -326,12 +326,12 @@ def measure_rebuild(directory: Path, scale: float) -> Iterator[str]:
         with _start(directory / on) as node:
             unindexed_s, unindexed_bytes, started = time.monotonic() - started, private_bytes(node), time.monotonic()
             _create_index(node, "doc", FIELDS, on)
-            _wait_until_indexed(node)
+            wait_until_indexed(node)
             build_s, resident = time.monotonic() - started, (private_bytes(node) - unindexed_bytes) / count
             _kill(node)
         started = time.monotonic()
         with _start(directory / on) as node:
-            _wait_until_indexed(node)
+            wait_until_indexed(node)
             yield (
                 f"{count:,} {on} documents: first build {build_s:.1f} s; after kill -9, queries "
                 f"{time.monotonic() - started - unindexed_s:.1f} s later than a start without the index "

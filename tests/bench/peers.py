@@ -123,7 +123,7 @@ def start_redis_with_waitaof(directory: Path) -> Iterator[Target]:
         yield target
 
 
-def _find_redis() -> str:
+def find_redis() -> str:
     """Returns the redis-server of every comparison: the Redis 8 that .ci/redis installs, or else the one on PATH."""
     binary = shutil.which(REDIS_8) or shutil.which("redis-server")
     if binary is None:
@@ -134,7 +134,7 @@ def _find_redis() -> str:
 def _start_redis_server(servers: ExitStack, directory: Path, master: str | None = None) -> int:
     directory.mkdir(parents=True, exist_ok=True)
     port = free_ports(1)
-    command = [_find_redis(), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--daemonize", "no"]
+    command = [find_redis(), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--daemonize", "no"]
     command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
     # Start the initial sync immediately instead of after 5 s. The load comes later and is not affected.
     command += ["--repl-diskless-sync-delay", "0"]

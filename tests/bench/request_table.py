@@ -43,17 +43,17 @@ class Pipeline:
     count: int
 
 
-def _repeat(words: str, count: int) -> str:
+def repeat(words: str, count: int) -> str:
     return " ".join(words.format(n=n) for n in range(count))
 
 
 _STRING = "SET %k %v100"
-_STRINGS = "MSET " + _repeat("%k:{n} %v100", 16)
+_STRINGS = "MSET " + repeat("%k:{n} %v100", 16)
 _SESSION = "SET %k %v1000 EX 3600"
-_HASH = "HSET %k " + _repeat("field{n} %v20", 10)
-_LARGE_HASH = "HSET %k " + _repeat("field{n} %v1000", 5)
-_SET = "SADD %k " + _repeat("member{n}", 20)
-_RANKING = "ZADD app:ranking " + _repeat("%r player:%i:{n}", 20)
+_HASH = "HSET %k " + repeat("field{n} %v20", 10)
+_LARGE_HASH = "HSET %k " + repeat("field{n} %v1000", 5)
+_SET = "SADD %k " + repeat("member{n}", 20)
+_RANKING = "ZADD app:ranking " + repeat("%r player:%i:{n}", 20)
 _GROUP = "XGROUP CREATE %k workers $ MKSTREAM"
 
 REQUESTS = (
@@ -62,15 +62,15 @@ REQUESTS = (
     Request("get-5k", "GET %k", "SET %k %v5000"),
     Request("get-5k-ttl", "GET %k", "SET %k %v5000 EX 3600"),
     Request("get-50k", "GET %k", "SET %k %v50000"),
-    Request("get-pipeline-16", _repeat("GET %k:{n} ;", 16), _STRINGS),
+    Request("get-pipeline-16", repeat("GET %k:{n} ;", 16), _STRINGS),
     Request("getex-1k", "GETEX %k EX 3600", _SESSION),
-    Request("mget-10", "MGET " + _repeat("%k:{n}", 10), _STRINGS),
+    Request("mget-10", "MGET " + repeat("%k:{n}", 10), _STRINGS),
     Request("exists", "EXISTS %k", _STRING),
     Request("set-100", _STRING),
     Request("set-100-ttl", "SET %k %v100 EX 3600"),
     Request("set-5k-ttl", "SET %k %v5000 EX 3600"),
     Request("set-del", "SET %k %v100 EX 3600 ; DEL %k"),
-    Request("mset-10", "MSET " + _repeat("%k:{n} %v100", 10)),
+    Request("mset-10", "MSET " + repeat("%k:{n} %v100", 10)),
     Request("incr", "INCR %k"),
     Request("expire-1k", "EXPIRE %k 3600", _SESSION),
     Request("get-expire-1k", "GET %k ; EXPIRE %k 3600", _SESSION),
@@ -79,11 +79,11 @@ REQUESTS = (
     Request("hgetall-10", "HGETALL %k", _HASH),
     Request("hset", "HSET %k field7 %v20", _HASH),
     Request("hset-expire-1k", "HSET %k field2 %v1000 ; EXPIRE %k 3600", _LARGE_HASH),
-    Request("lrange-100", "LRANGE %k 0 -1", "RPUSH %k " + _repeat("%v20", 100)),
-    Request("lpush-ltrim", "LPUSH %k %v100 ; LTRIM %k 0 99", "RPUSH %k " + _repeat("%v100", 100)),
+    Request("lrange-100", "LRANGE %k 0 -1", "RPUSH %k " + repeat("%v20", 100)),
+    Request("lpush-ltrim", "LPUSH %k %v100 ; LTRIM %k 0 99", "RPUSH %k " + repeat("%v100", 100)),
     Request("lpush-brpop", "LPUSH app:jobs %v200 ; BRPOP app:jobs 5"),
     Request("lpush-blmove-lrem", "LPUSH {%k}:a job%i ; BLMOVE {%k}:a {%k}:b RIGHT LEFT 5 | LREM {%k}:b 1 job%i"),
-    Request("sismember", "SISMEMBER app:seen id:%i:7", "SADD app:seen " + _repeat("id:%i:{n}", 20)),
+    Request("sismember", "SISMEMBER app:seen id:%i:7", "SADD app:seen " + repeat("id:%i:{n}", 20)),
     Request("smembers-20", "SMEMBERS %k", _SET),
     Request("zincrby", "ZINCRBY app:ranking 1000 player:%i:7", _RANKING),
     Request("zrange-10", "ZRANGE app:ranking %r +inf BYSCORE LIMIT 0 10 WITHSCORES", _RANKING),
@@ -96,8 +96,8 @@ REQUESTS = (
         "| XACK %k workers %t-1",
         _GROUP,
     ),
-    Request("xrange-10", "XRANGE %k - + COUNT 10", _repeat("XADD %k * body %v100 ;", 10)),
-    Request("pfadd", "PFADD %k %v8", "PFADD %k " + _repeat("%v8", 100)),
+    Request("xrange-10", "XRANGE %k - + COUNT 10", repeat("XADD %k * body %v100 ;", 10)),
+    Request("pfadd", "PFADD %k %v8", "PFADD %k " + repeat("%v8", 100)),
     Request("ping", "PING"),
     Request("publish", "PUBLISH %k %v100"),
     Request("scan-100", "SCAN 0 COUNT 100", _STRING),

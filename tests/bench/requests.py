@@ -26,6 +26,7 @@ from tests.support.wire import Wire
 TIMEOUT_S = 60.0
 
 Turn = list[list[Pipeline]]  # the request of each client
+Figures = list[tuple[float, float]]  # each system's cost, and its ratio to the first system's
 
 
 @dataclass(frozen=True)
@@ -118,7 +119,7 @@ def shard_title(count: int) -> str:
     return "1 shard" if count == 1 else f"{count} shards"
 
 
-def _connect(port: int, tls: ssl.SSLContext | None) -> Wire:
+def connect(port: int, tls: ssl.SSLContext | None = None) -> Wire:
     sock = socket.create_connection((HOST, port), TIMEOUT_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return Wire(tls.wrap_socket(sock) if tls else sock)
@@ -142,7 +143,7 @@ class CpuBench:
                 targets[row.name] = servers.enter_context(row.start(directory / row.name))
             yield cls(rows, targets, setup)
 
-    def measure(self, request: Request, rounds: int, turns: int) -> list[tuple[float, float]]:
+    def measure(self, request: Request, rounds: int, turns: int) -> Figures:
         """Returns for each row the medians of its CPU time per request, in µs, and of its ratio to the first row's."""
         traffic, samples = Traffic(request, self.setup), {row.name: list[float]() for row in self.rows}
         with ExitStack() as stack:
@@ -157,23 +158,13 @@ class CpuBench:
                     before = cpu_seconds(processes)
                     clients[row.name].run(load)
                     samples[row.name].append((cpu_seconds(processes) - before) * 1e6 / (turns * self.setup.clients))
-        base = samples[self.rows[0].name]
-        return [(median(us), median(a / b for a, b in zip(us, base, strict=True))) for us in samples.values()]
+        return compared(list(samples.values()))
 
     def table(self, requests: Sequence[Request], rounds: int, turns: int) -> Iterator[str]:
         """Yields the lines of a Markdown table as they are measured. Raises ServerError."""
-        yield from header([f"{self.rows[0].title}, µs", *(row.title for row in self.rows[1:])])
-        ratios = []
-        for request in requests:
-            try:
-                (base_us, _), *others = self.measure(request, rounds, turns)
-            except (ServerError, OSError, EOFError) as error:
-                raise ServerError(f"{request.name}: {error}") from error
-            ratios.append([ratio for _, ratio in others])
-            yield line(request.name, [f"{base_us:.0f}", *(f"{ratio:.1f} ({us:.0f} µs)" for us, ratio in others)])
-        columns = list(zip(*ratios, strict=True))
-        yield line("Geometric mean", ["", *(f"{geometric_mean(column):.2f}" for column in columns)])
-        yield line("Highest", ["", *(f"{max(column):.1f}" for column in columns)])
+        return ratio_table(
+            self.rows, [(each.name, "µs", partial(self.measure, each, rounds, turns)) for each in requests]
+        )
 
     def problems(self) -> set[str]:
         return {f"{name}: {problem}" for name, target in self.targets.items() for problem in target.problems()}
@@ -183,7 +174,33 @@ class CpuBench:
         if self.setup.profile.tls:
             tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE  # the benchmark has just issued the certificate
-        return Clients(partial(_connect, target.tls_port if tls else target.port, tls), request, self.setup)
+        return Clients(partial(connect, target.tls_port if tls else target.port, tls), request, self.setup)
+
+
+def compared(samples: Sequence[Sequence[float]]) -> Figures:
+    """Returns the medians of the rounds, given each system's cost in each round."""
+    return [(median(own), median(a / b for a, b in zip(own, samples[0], strict=True))) for own in samples]
+
+
+def ratio_table(rows: Sequence[Row], measurements: Sequence[tuple[str, str, Callable[[], Figures]]]) -> Iterator[str]:
+    """Yields a Markdown table line by line. A measurement has a name, a unit and a function. Raises ServerError."""
+    yield from header([row.title for row in rows])
+    ratios = []
+    for name, unit, measure in measurements:
+        try:
+            (base, _), *others = measure()
+        except (ServerError, OSError, EOFError) as error:
+            raise ServerError(f"{name}: {error}") from error
+        ratios.append([ratio for _, ratio in others])
+        cells = [f"{ratio:.1f} ({_rounded(cost)} {unit})" for cost, ratio in others]
+        yield line(name, [f"{_rounded(base)} {unit}", *cells])
+    columns = list(zip(*ratios, strict=True))
+    yield line("Geometric mean", ["", *(f"{geometric_mean(column):.2f}" for column in columns)])
+    yield line("Highest", ["", *(f"{max(column):.1f}" for column in columns)])
+
+
+def _rounded(cost: float) -> str:
+    return f"{cost:.1f}" if cost < 10 else f"{cost:.0f}"
 
 
 def header(columns: Sequence[str]) -> list[str]:

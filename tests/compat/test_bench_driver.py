@@ -14,10 +14,10 @@ from unittest.mock import patch
 import hiredis
 import pytest
 
-from tests.bench import background, cold, documents, etcd, peers, redis_benchmark, steps
+from tests.bench import background, cold, documents, etcd, heavy_table, peers, redis_benchmark, steps
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
-from tests.bench.cli.cost import measure_requests
+from tests.bench.cli.cost import measure_heavy_work, measure_requests
 from tests.bench.cli.data import measure_cold
 from tests.bench.cli.operations import measure_scaling
 from tests.bench.cli.throughput import applications, compare_default_tests, compare_replicated
@@ -342,6 +342,14 @@ def test_requests_are_compared_with_redis(options: dict, capsys: pytest.CaptureF
     rows = [line.split("|")[1:-1] for line in capsys.readouterr().out.splitlines() if line.startswith("|")]
     assert [row[0].strip() for row in rows[2:]] == ["hset", "hset-expire-1k", "Geometric mean", "Highest"]
     assert [float(cell) > 0 for cell in rows[-1][2:]] == [True] * (1 + ("against" in options))
+
+
+@pytest.mark.skipif(not peers.REDIS_8.exists(), reason="needs Redis 8")
+@pytest.mark.parametrize("name", heavy_table.CASES)
+def test_heavy_work_is_compared_with_redis(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with patch.object(heavy_table, "CASES", {name: heavy_table.CASES[name]}):
+        assert measure_heavy_work(scale=0.002) == 0
+    assert [row[0] for row in printed_rows(capsys)] == [name, "Geometric mean", "Highest"]
 
 
 # ---- forwarded requests ----

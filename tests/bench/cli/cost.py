@@ -13,7 +13,18 @@ from cyclopts.types import (
     ResolvedPath,
 )
 
-from tests.bench import application_report, machine, ordering, queues, read_modes, request_table, requests, shard_links
+from tests.bench import (
+    application_report,
+    heavy,
+    heavy_table,
+    machine,
+    ordering,
+    queues,
+    read_modes,
+    request_table,
+    requests,
+    shard_links,
+)
 from tests.bench.applications import (
     COMPARED_PROFILES,
     PROFILE_WORKLOADS,
@@ -202,6 +213,33 @@ def measure_requests(
             for line in bench.table(chosen, rounds, turns):
                 print(line, flush=True)
             return print_tables([""], machine.describe(directory), bench.problems())
+    except (ValueError, PeerError, ServerError) as error:
+        raise SystemExit(str(error)) from error
+
+
+@app.command(name="heavy")
+def measure_heavy_work(
+    *, only: str = "", against: ResolvedExistingDirectory | None = None, scale: PositiveFloat = 1.0
+) -> int:
+    """Compare bulk transfers, monitoring, pipelines, large values, JSON and search with redis-server: a few minutes.
+
+    Parameters
+    ----------
+    only
+        Words of the rows' names, separated by commas, such as import,info. tests/bench/heavy_table.py has the rows.
+    against
+        Directory with another version of respkv, which is measured too.
+    scale
+        Factor for the numbers of keys, members and idle clients. A ratio should not rise with it.
+    """
+    require_checkout("--against", against)
+    try:
+        chosen = heavy_table.choose(only)
+        with scratch() as directory:
+            bench = heavy.HeavyBench(directory, against, scale)
+            for line in bench.table(chosen):
+                print(line, flush=True)
+            return print_tables([""], machine.describe(directory), bench.problems)
     except (ValueError, PeerError, ServerError) as error:
         raise SystemExit(str(error)) from error
 
