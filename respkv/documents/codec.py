@@ -12,7 +12,6 @@ import re
 from collections.abc import Callable
 from functools import partial
 from itertools import accumulate
-from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -41,7 +40,8 @@ _ONLY_DIGITS: Final = bytes(48 if byte in b"0123456789" else byte if byte in b".
 _LONG_INTEGER: Final = b" " + b"0" * 19  # after translation with _ONLY_DIGITS; any shorter integer fits into 64 bits
 _NOT_OPENING: Final = bytes(set(range(256)) - set(b"[{"))
 _DEPTH_CHANGES: Final = bytes.maketrans(b"[{]}", b"\1\1\xff\xff")
-_TOKEN: Final = re.compile(rb'"[^"]*+"|\[\]|\{\}|[][{},:]|[^][{},:"]+')
+_LINE: Final = re.compile(rb'("[^"]*+":|)("[^"]*+"|\[\]|\{\}|[][{}]|[^][{},]+)(,?)')  # a name, a value and a comma
+_OPENING, _CLOSING = (b"[", b"{"), (b"]", b"}")
 
 _decode: Final[Callable[[bytes], Json]] = msgspec.json.Decoder().decode
 serialize: Final[Printer] = msgspec.json.Encoder().encode
@@ -192,18 +192,17 @@ def indented(text: bytes, indent: bytes, newline: bytes, space: bytes, check: Ca
     for window in pieces.masked_windows(text):
         masked += window
         check()
-    for count, token in enumerate(map(itemgetter(0), _TOKEN.finditer(bytes(masked))), 1):
-        if token == b":":
-            output += token + space
-        elif token in (b"[", b"{", b",", b"]", b"}"):
-            is_closing = token in b"]}"
-            depth += (token in b"[{") - is_closing
-            check_output(len(output) + len(newline) + len(indent) * depth)
-            line_start = newline + indent * depth
-            output += line_start + token if is_closing else token + line_start
-        else:
-            output += token.translate(pieces.UNMASK) if 1 in token else token
-        check_output(len(output))
+    for count, line in enumerate(_LINE.finditer(bytes(masked)), 1):
+        name, value, comma = line.groups()
+        depth -= value in _CLOSING
+        check_output(len(output) + len(newline) + len(indent) * depth)
+        if output:
+            output += newline + indent * depth
+        if name:
+            output += name.translate(pieces.UNMASK) + space
+        output += value.translate(pieces.UNMASK) + comma
+        depth += value in _OPENING
         if not count % _CHECK_EVERY:
             check()
+    check_output(len(output))
     return bytes(output)
