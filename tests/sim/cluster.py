@@ -141,6 +141,10 @@ class Sim:
     def replica(self, name: str, shard: int = 0) -> SimReplica:
         return self[name].replicas[shard]
 
+    def log_entries(self) -> int:
+        """Returns the number of entries that all shards have logged."""
+        return sum(self.replica(self.leader(shard), shard).group.log.last_index for shard in self.world.shards)
+
     def handle(self, name: str, shard: int = 0) -> ShardHandle:
         return self[name].core.handles[shard]
 

@@ -6,10 +6,8 @@ import pytest
 
 from respkv.raft.messages import ACK
 from respkv.shard.protocol.messages import FORWARD
-from tests.scenarios.server.test_late_writes import ACROSS_SHARDS, ON_ITS_SHARD, Client
+from tests.scenarios.server.writers import ACROSS_SHARDS, ENDS, ON_ITS_SHARD, Client
 from tests.sim.cluster import Sim
-
-ENDS = {"FIN": lambda socket: socket.shutdown(0), "RST": lambda socket: socket.close()}
 
 
 def rewrite(sim, first, second, leader, end, *, is_pooled=False):

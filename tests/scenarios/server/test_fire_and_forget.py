@@ -4,7 +4,7 @@ import pytest
 
 from respkv.raft.messages import ACK
 from respkv.shard.protocol.messages import FORWARD
-from tests.scenarios.server.test_departed_writes import ENDS
+from tests.scenarios.server.writers import ENDS
 from tests.sim.cluster import Sim
 from tests.sim.costs import charge
 

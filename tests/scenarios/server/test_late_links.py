@@ -4,7 +4,6 @@ import pytest
 
 from respkv.server.events.peer_messages import Events, MessageNumbers, Publish, Response
 from tests.scenarios.server.pushes import event, listen, message, subscribe
-from tests.scenarios.server.test_merged_pipelines import WRITES, log_entries
 from tests.sim.cluster import Sim
 
 PUSHES = {each.__struct_config__.tag for each in (Events, MessageNumbers, Publish, Response)}
@@ -40,9 +39,9 @@ def test_writes_that_alternate_with_messages_share_a_commit_on_a_follower(shards
         for shard in range(1, shards):
             sim.transfer(shard, "a")
         subscriber, client = listen(sim, "c"), sim.connect("b")
-        before = log_entries(sim)
-        client.pipeline(*(command for n in range(50) for command in WRITES["messages"](n)))
-        assert log_entries(sim) - before <= 5
+        before = sim.log_entries()
+        client.pipeline(*(command for n in range(50) for command in (f"SET key{n} {n}", f"PUBLISH news {n}")))
+        assert sim.log_entries() - before <= 5
         assert subscriber.replies(100) == [each for n in range(50) for each in (event(f"key{n}"), message(str(n)))]
 
 

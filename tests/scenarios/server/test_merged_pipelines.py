@@ -38,10 +38,6 @@ SETTINGS = {
 }
 
 
-def log_entries(sim: Sim) -> int:
-    return sum(sim.replica(sim.leader(shard), shard).group.log.last_index for shard in sim.world.shards)
-
-
 def keys_on(sim: Sim, shards: list[int]) -> list[str]:
     return [sim.keys_of_shard(shard)[0] for shard in shards]
 
@@ -66,11 +62,11 @@ def test_fifty_writes_of_any_kind_take_one_round(setting):
         other.pipeline(*SETTINGS[setting])
         for name, write in WRITES.items():
             sim.run(0.1)
-            before = log_entries(sim)
+            before = sim.log_entries()
             replies = client.pipeline(*(command for n in range(50) for command in write(n)))
             sim.run(0.1)
             assert not any(isinstance(reply, Exception) for reply in replies)
-            assert log_entries(sim) - before == 5, name
+            assert sim.log_entries() - before == 5, name
         assert [message[2] for message in subscriber.replies(100)] == [b"%d" % n for n in range(50)] * 2
 
 
@@ -87,9 +83,9 @@ def test_a_message_that_waits_on_a_slow_link_is_not_overtaken_by_the_next():
 def test_one_shard_puts_messages_among_notifications_in_one_commit(nodes):
     with Sim(nodes=nodes, notify_keyspace_events="E$") as sim, sim.connect(sim.running[-1]) as subscriber:
         subscriber.pipeline("SUBSCRIBE news", "SUBSCRIBE __keyevent@0__:set")
-        before = log_entries(sim)
+        before = sim.log_entries()
         sim.connect("a").pipeline(*(command for n in range(20) for command in WRITES["messages"](n)))
-        assert log_entries(sim) - before == 1
+        assert sim.log_entries() - before == 1
         expected = [each for n in range(20) for each in (b"key%d" % n, b"%d" % n)]
         assert [message[2] for message in subscriber.replies(40)] == expected
 
@@ -98,9 +94,9 @@ def test_beside_a_node_of_the_previous_release_only_single_shard_commands_are_me
     greeting = Greeting(NEWEST_VERSION, protocol=4)
     with Sim(shards=3) as sim, sim.connect("c") as client, patch.object(SimLink, "greeting", greeting):
         for name, is_merged in (("commands", True), ("transactions", False), ("scripts", False)):
-            before = log_entries(sim)
+            before = sim.log_entries()
             client.pipeline(*(command for n in range(20) for command in WRITES[name](n)))
-            assert (log_entries(sim) - before <= 5) == is_merged, name
+            assert (sim.log_entries() - before <= 5) == is_merged, name
 
 
 def test_a_slow_reader_gets_all_large_replies_without_their_being_held():
@@ -118,9 +114,9 @@ def test_a_slow_reader_gets_all_large_replies_without_their_being_held():
 
 def test_a_client_without_replies_shares_its_commits():
     with Sim(shards=3) as sim, sim.connect("c") as client:
-        before = log_entries(sim)
+        before = sim.log_entries()
         client.send("CLIENT REPLY OFF", *(f"SET key{n} {n}" for n in range(50)), "CLIENT REPLY ON", "GET key49")
-        assert (client.replies(2), log_entries(sim) - before) == ([b"OK", b"49"], 5)
+        assert (client.replies(2), sim.log_entries() - before) == ([b"OK", b"49"], 5)
 
 
 @LAYOUTS
@@ -131,7 +127,7 @@ def test_the_scripts_that_arrive_during_a_commit_share_the_next(shards):
             sim.transfer(shard, "a")
         client(count)
         sim.run(0.1)
-        before, commits = log_entries(sim), sim.hold(ACK)
+        before, commits = sim.log_entries(), sim.hold(ACK)
         client.send(count, count)
         for _ in range(10):
             sim.run(0.002)
@@ -139,7 +135,7 @@ def test_the_scripts_that_arrive_during_a_commit_share_the_next(shards):
         commits.release()
         assert client.replies(12) == [b"%d" % n for n in range(2, 14)]
         sim.run(0.1)
-        assert log_entries(sim) - before == (2 if len(shards) == 1 else 10)
+        assert sim.log_entries() - before == (2 if len(shards) == 1 else 10)
 
 
 def test_the_clients_that_a_round_answers_join_those_that_wait_on_their_connection():
@@ -147,7 +143,7 @@ def test_the_clients_that_a_round_answers_join_those_that_wait_on_their_connecti
         count = script(COUNT, keys_on(sim, [1, 2]))
         client(count)
         sim.run(0.1)
-        before = log_entries(sim)
+        before = sim.log_entries()
         client.send(count, count)
         sim.run(0.0005)
         client.send(count, count)
@@ -155,7 +151,7 @@ def test_the_clients_that_a_round_answers_join_those_that_wait_on_their_connecti
         client.send(count, count)
         assert client.replies(4) == [b"4", b"5", b"6", b"7"]
         sim.run(0.1)
-        assert log_entries(sim) - before == 10
+        assert sim.log_entries() - before == 10
 
 
 @finds("merged_pipeline_overtaken")

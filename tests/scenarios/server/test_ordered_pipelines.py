@@ -27,10 +27,6 @@ SECOND = {
 }
 
 
-def log_entries(sim: Sim) -> int:
-    return sum(sim.replica(sim.leader(shard), shard).group.log.last_index for shard in range(3))
-
-
 def hold_commits(sim: Sim, shard: int):
     return sim.hold(ACK, where=lambda message: message[1] == shard)
 
@@ -85,13 +81,13 @@ def test_a_later_command_does_not_overtake_a_read():
 def test_a_bulk_load_is_not_committed_command_by_command(nodes):
     with Sim(nodes=nodes, shards=3) as sim, sim.connect("a") as client:
         client.pipeline("HELLO 3", "SELECT 2", "SET text x")
-        before = log_entries(sim)
+        before = sim.log_entries()
         commands = [each for n in range(400) for each in (f"SET key{n} {n}", f"incr key{n}", f"GET key{n}")]
         replies = client.pipeline(*commands, "INCR text", *commands[:30])
         assert replies[:1200] == [each for n in range(400) for each in (b"OK", n + 1, b"%d" % (n + 1))]
         assert "not an integer" in str(replies[1200])
         assert replies[1201:] == replies[:30]
-        assert log_entries(sim) - before < 40
+        assert sim.log_entries() - before < 40
         assert (client("DBSIZE"), sim.call("a", "DBSIZE")) == (401, 0)
         counted = sim.client("a").info("commandstats")["cmdstat_incr"]
         assert (counted["calls"], counted["failed_calls"]) == (411, 1)
@@ -103,12 +99,12 @@ def test_blocked_clients_are_served_between_the_commands(shard):
         (queue, stream), (job,) = sim.keys_of_shard(shard, 2), sim.keys_of_shard(1)
         worker, reader = sim.send("b", f"BRPOP {queue} 0"), sim.send("c", f"XREAD BLOCK 0 STREAMS {stream} $")
         sim.run(0.1)
-        before, client = log_entries(sim), sim.connect("a")
+        before, client = sim.log_entries(), sim.connect("a")
         pushes = [each for n in range(8) for each in (f"INCR {job}", f"RPUSH {queue} {n}")]
         replies = client.pipeline(*pushes, f"XADD {stream} 1 f v", f"XTRIM {stream} MAXLEN 0")
         assert replies[1:16:2] == [1, 1, 2, 3, 4, 5, 6, 7]
         assert (worker.reply()[1], reader.reply()[0][1]) == (b"0", [[b"1-0", [b"f", b"v"]]])
-        assert log_entries(sim) - before < 8
+        assert sim.log_entries() - before < 8
 
 
 def test_a_client_that_reads_no_replies_cannot_exceed_the_limit_on_them():
