@@ -141,6 +141,7 @@ FEATURES = {
     "client tasks": Feature(0.3, _family(ORDER_FROM)),
     "ordered pipelines": Feature(0.8),  # of the seeds with client tasks
     "notifications": Feature(0.6),  # likewise
+    "shared commits": Feature(0.7, shared_from=ALL_FEATURES_FROM),  # likewise
     "late writes": Feature(0.3, shared_from=ALL_FEATURES_FROM),  # of the seeds with several shards
     "overload": Feature(0.5, _family(OVERLOAD_FROM)),
     "pairs": Feature(0.4),  # of the seeds with overload
@@ -663,6 +664,8 @@ def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
         parameters = replace(parameters, shards=rng.choice((1, 2, 3, 3)))
     notifies, is_ordered = has(seed, "notifications"), has(seed, "ordered pipelines")
     tasks = MESSAGE_TASKS + CACHE_TASKS + QUEUE_TASKS + EFFECT_TASKS + ("notified subscriber",) * notifies
+    if has(seed, "shared commits"):
+        tasks += ("batch worker",) + ("waiting pipeliner",) * is_ordered
     return replace(
         parameters,
         tasks=tasks + DELIVERY_TASKS + KEYSPACE_TASKS + PIPELINE_TASKS * is_ordered,

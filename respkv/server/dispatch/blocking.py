@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -90,11 +90,18 @@ class ShardWait:
         arrival: Arrival,
         answer: Callable[[Reply], None],
         on_queued: Callable[[int], None] | None = None,
+        trailing: Sequence[list[bytes]] = (),
     ) -> None:
         handle.command_counts[connection.session.cluster_view] += 1
         self._blocked = blocked = handle.blocked
         self._waiter = blocked.block(
-            connection, arrival.unix_ms, command, answer, is_rerouted=arrival.is_rerouted, on_queued=on_queued
+            connection,
+            arrival.unix_ms,
+            command,
+            answer,
+            is_rerouted=arrival.is_rerouted,
+            on_queued=on_queued,
+            trailing=trailing,
         )
 
     @property

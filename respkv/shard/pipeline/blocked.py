@@ -31,7 +31,7 @@ meanwhile is answered when the script ends.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -51,7 +51,17 @@ from respkv.shard.pipeline.blocked_client import (
 from respkv.shard.pipeline.callers import submit
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.undelivered import Release, Undelivered, log_undelivered
-from respkv.shard.protocol.blocking import NEW, PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw
+from respkv.shard.protocol.blocking import (
+    FOUND,
+    NEW,
+    PEEK_OP,
+    REROUTED,
+    UNKNOWN,
+    WAITING,
+    Block,
+    Withdraw,
+    has_trailing_replies,
+)
 from respkv.shard.protocol.entry import OMITTED_REPLY, Origin, decode_replies, encode_replies
 from respkv.shard.protocol.messages import ClientServed, Send
 from respkv.shard.protocol.migration import outdated_routing
@@ -66,6 +76,14 @@ REGISTER_EVERY_S: Final = 5.0
 
 def _maybe_served() -> RespError:
     return errors.timeout("an earlier leader may have served this client")
+
+
+def _with_trailing(blocked: BlockedClient, reply: Reply) -> Reply:
+    """Extends an unknown outcome to the client's trailing writes, which could otherwise take effect twice."""
+    is_unknown = isinstance(reply, RespError) and errors.is_outcome_unknown(reply)
+    if is_unknown and blocked.trailing and not is_blocking_read(blocked.command):
+        return [FOUND, reply, *[reply] * len(blocked.trailing)]
+    return reply
 
 
 class BlockedClients:
@@ -127,6 +145,7 @@ class BlockedClients:
         *,
         is_rerouted: bool = False,
         on_queued: Callable[[int], None] | None = None,
+        trailing: Sequence[list[bytes]] = (),
     ) -> BlockedClient:
         """Submits a command that may block, which arrived at the Unix time `arrived_ms`.
 
@@ -135,7 +154,7 @@ class BlockedClients:
         """
         self._number += 1
         blocked = BlockedClient(
-            client, self._number, arrived_ms, command, answer, on_queued, REROUTED if is_rerouted else NEW
+            client, self._number, arrived_ms, command, answer, on_queued, REROUTED if is_rerouted else NEW, trailing
         )
         blocked.leader_view = self._leader_view()
         self._clients[self._number] = blocked
@@ -171,10 +190,16 @@ class BlockedClients:
             self._on_registered(blocked, reply, known, is_stale=changes != self._changes)
 
         write, failed = self._batcher.write, partial(self._on_register_failed, blocked)
-        args = Block(self._node, blocked.number, blocked.arrived_ms, known, blocked.command).encode()
+        args = Block(self._node, blocked.number, blocked.arrived_ms, known, blocked.command, blocked.trailing).encode()
         if blocked.registration is not Registration.QUEUED:  # only the reply shows whether it has popped at once
             self.undelivered.track_pop(
-                blocked.command, write, args, on_reply, blocked.client, on_failure=failed, on_overdue=failed
+                [blocked.command, *blocked.trailing],
+                write,
+                args,
+                on_reply,
+                blocked.client,
+                on_failure=failed,
+                on_overdue=failed,
             )
         else:
             submit(write, args, on_reply, blocked.client, on_failure=failed)
@@ -199,11 +224,16 @@ class BlockedClients:
         has changed or a connection has broken since, so the waiter may be lost.
         """
         is_first = known in (NEW, REROUTED)
+        was_refused = isinstance(reply, RespError) and not errors.is_outcome_unknown(reply)
+        if blocked.trailing and was_refused and blocked.state is State.WAITING:
+            blocked.trailing = ()  # one of them may be the cause, as with too large a reply
+            self._register(blocked)
+            return
         if blocked.registration is Registration.PENDING:
             blocked.registration = Registration.NOT_QUEUED
         if isinstance(reply, list) and reply[:1] == [WAITING]:
             _, blocked.known, *blocked.command = reply
-            blocked.registration = Registration.QUEUED
+            blocked.registration, blocked.trailing = Registration.QUEUED, ()
             if blocked.state is State.UNRESOLVED:
                 self._enter(blocked, State.WAITING)
             if is_stale and blocked.state in (State.WAITING, State.SERVED):
@@ -291,7 +321,7 @@ class BlockedClients:
             return
         answer, blocked.answer = blocked.answer, None
         if answer is not None:
-            answer(error)
+            answer(_with_trailing(blocked, error))
         if blocked.state in WANTS_DATA:
             self._withdraw(blocked)
 
@@ -353,16 +383,18 @@ class BlockedClients:
         if blocked.answer is None:
             self._undo_pop(blocked, reply)
         else:
-            blocked.answer(reply)
+            blocked.answer(_with_trailing(blocked, reply))
 
-    def _undo_pop(self, blocked: BlockedClient, reply: Reply) -> None:
+    def _undo_pop(self, blocked: BlockedClient, reply: Any) -> None:
         was_queued = blocked.registration is Registration.QUEUED
         if was_queued and isinstance(reply, RespError) and errors.is_outcome_unknown(reply):
             log_undelivered(blocked.command, reply)
-        words = command_of(blocked.command)[1]
-        back = None if words[0] == PEEK_OP else undo_pop_command(words, reply)
-        if back is not None:
-            self.restore(wrap_like(blocked.command, back))
+        replies = reply[1:] if has_trailing_replies(reply) else [reply]
+        for command, popped in reversed(list(zip([blocked.command, *blocked.trailing], replies, strict=False))):
+            words = command_of(command)[1]
+            back = None if words[0] == PEEK_OP else undo_pop_command(words, popped)
+            if back is not None:
+                self.restore(wrap_like(command, back))
 
     def push_back(self, command: list[bytes]) -> None:
         """Pushes back elements that were popped for a client that has disconnected or received an error.

@@ -12,7 +12,7 @@ From each of these, an outcome leads to DONE, and one from the local log may fir
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final
@@ -52,6 +52,7 @@ class BlockedClient:
         answer: gets its reply, once. It is None if the client has disconnected or has received an error.
         on_queued: gets the log index after which its first registration found no data.
         known: the last log index up to which it is known to be unserved, or `NEW` or `REROUTED` until it is queued.
+        trailing: the trailing commands of its first registration (`respkv.shard.protocol.blocking.Block`).
         timeout_reply: what it gets if its withdrawal shows that it was not served.
         logged_reply: its reply in the state SERVED.
         deadline: when its log search or the state SERVED ends.
@@ -65,6 +66,7 @@ class BlockedClient:
     answer: Callable[[Reply], None] | None
     on_queued: Callable[[int], None] | None
     known: int
+    trailing: Sequence[list[bytes]] = ()
     state: State = State.WAITING
     registration: Registration = Registration.PENDING
     timeout_reply: Reply = None

@@ -97,7 +97,7 @@ class Undelivered:
 
     def track_pop(
         self,
-        command: list[bytes],
+        commands: Sequence[list[bytes]],
         write: Entrance,
         args: list[bytes],
         on_reply: OnReply,
@@ -106,8 +106,8 @@ class Undelivered:
         on_failure: OnError,
         on_overdue: OnError,
     ) -> None:
-        """Submits the operation `args`, which may execute the blocking `command`. That is pending meanwhile."""
-        release = self.hold(command)
+        """Submits the operation `args`, which may execute the blocking `commands`. They are pending meanwhile."""
+        release = self.hold(commands[0])
 
         def replied(reply: Any) -> None:
             release()
@@ -115,7 +115,7 @@ class Undelivered:
 
         def failed(error: RespError) -> None:
             release()
-            if errors.is_outcome_unknown(error):
+            for command in commands if errors.is_outcome_unknown(error) else ():
                 log_undelivered(command, error)
             on_failure(error)
 

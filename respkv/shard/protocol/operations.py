@@ -19,7 +19,7 @@ from respkv.keyspace.hash_slot import SLOTS
 from respkv.keyspace.system import SystemRecord, prefix_of
 from respkv.reply import RespError
 from respkv.shard.protocol import transaction
-from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP, is_valid_block, is_valid_withdraw
+from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP, Block, is_valid_block, is_valid_withdraw
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, PARTICIPATE_OP, STAMPED_OP, STEP_OP, VALIDATE_OP
 from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP
 from respkv.shard.protocol.runs import AS_OP, BY_OP, QUERY_OP, command_of, database_of
@@ -117,7 +117,9 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
         growth=_growth_of_transaction,
     ),
     WATCH_OP: Operation(is_read=lambda _args: True, keys=lambda args: args[1:], growth=_no_growth),
-    BLOCK_OP: Operation(is_valid=lambda args: is_valid_block(args, can_run), growth=lambda args: growth_of(args[5:])),
+    BLOCK_OP: Operation(
+        is_valid=lambda args: is_valid_block(args, can_run), growth=lambda args: growth_of(Block.decode(args).command)
+    ),
     WITHDRAW_OP: Operation(is_valid=is_valid_withdraw, growth=_no_growth),
     PEEK_OP: Operation(
         is_valid=lambda args: len(args) > 1 and args[1] in COMMANDS and can_run(args[1:]), growth=_no_growth

@@ -21,7 +21,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import Lookup, Prefetch
 from respkv.keyspace.system import prefix_of, timed_key
 from respkv.keyspace.values import STRING
-from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP
+from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, Block
 from respkv.shard.protocol.cross_shard import STEP_OP, VALIDATE_OP
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SWEEP_OP, TRANSACTIONS, keys_of
 from respkv.shard.protocol.runs import AS_OP, BY_OP, LargePut, Ops, Run, database_of
@@ -32,7 +32,7 @@ from respkv.storage.engine import Reader
 from respkv.storage.fetching import Fetch
 
 _DECODED_BYTES_MAX: Final = 128 << 10  # decoding more might block the event loop
-_WRAPPED_AT: Final = {BY_OP: 2, AS_OP: 2, STEP_OP: 2, PEEK_OP: 1, BLOCK_OP: 5}
+_WRAPPED_AT: Final = {BY_OP: 2, AS_OP: 2, STEP_OP: 2, PEEK_OP: 1}
 _KEYS_AT: Final = {EXPIRE_OP: 1, EVICT_OP: 1, SWEEP_OP: 1, VALIDATE_OP: 3}
 _STRING_GROUPS: Final = ("string", "bitmap", "hyperloglog")
 _UNTYPED_GROUPS: Final = ("generic", "scripting", "server")
@@ -84,6 +84,8 @@ class Prefetcher:
             if not (wrapped := args[_WRAPPED_AT[name] :]):  # a `STEP_OP` need not have a command
                 return None
             return self._command(wrapped, prefix_of(database_of(args[1])) if name == BY_OP else prefix)
+        if name == BLOCK_OP:
+            return self._of_commands(Block.decode(args).commands)
         if name in TRANSACTIONS:
             return self._of_commands(transaction_of(args).commands)
         if name in _KEYS_AT:

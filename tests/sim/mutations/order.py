@@ -124,6 +124,14 @@ def pop_not_pushed_back(replace: Replace) -> None:
     replace(BlockedClients, "push_back", lambda _self, _command: None)
 
 
+@mutation("only the first pop of a disconnected client is pushed back", seed=1, tasks=("batch worker",) * 2, **_CALM)
+def trailing_pops_not_pushed_back(replace: Replace) -> None:
+    @wrap(replace, BlockedClients, "_undo_pop")
+    def undo_pop(original: Callable[..., None], self: BlockedClients, blocked: Any, reply: Any) -> None:
+        blocked.trailing = ()
+        original(self, blocked, reply)
+
+
 @mutation("an execution commits before the subscribers' nodes have its push sequence")
 def sequence_not_awaited(replace: Replace) -> None:
     replace(PushSequences, "wait", lambda _self, _shard, _db: None)

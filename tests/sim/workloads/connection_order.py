@@ -14,11 +14,11 @@ from tests.sim.workloads.client_caches import CachedKeys, CachingReader, Caching
 from tests.sim.workloads.client_tasks import Command, outcome_of, words
 from tests.sim.workloads.deliveries import Announcer, Deliveries, Listener
 from tests.sim.workloads.effect_order import CachingSubscriber, NotifiedSubscriber, Pipeline, Publisher
-from tests.sim.workloads.job_queues import JobQueue, Worker
+from tests.sim.workloads.job_queues import BatchWorker, JobQueue, Worker
 from tests.sim.workloads.keyspace_reads import Renamer
 from tests.sim.workloads.late_writes import Overwriter, Taker
 from tests.sim.workloads.message_order import Poller, Read, Session, Subscriber, Writer
-from tests.sim.workloads.pipelines import PipelineHistory, PipelineListener, Pipeliner
+from tests.sim.workloads.pipelines import PipelineHistory, PipelineListener, Pipeliner, WaitingPipeliner
 from tests.sim.workloads.slow_senders import SlowRequests, SlowSender
 
 if TYPE_CHECKING:
@@ -54,8 +54,10 @@ class OrderWorkload:
             "announcer": (Announcer, self._deliveries),
             "listener": (Listener, self._deliveries),
             "pipeliner": (Pipeliner, self._history),
+            "waiting pipeliner": (WaitingPipeliner, self._history),
             "pipeline listener": (PipelineListener, self._history),
             "worker": (Worker, self._queues),
+            "batch worker": (BatchWorker, self._queues),
             "slow sender": (SlowSender, self._slow),
             "overwriter": (Overwriter, None),
             "taker": (Taker, None),

@@ -148,7 +148,7 @@ class Worker(ClientTask):
             words("PUBLISH jobs new"),
         ]
         before = rng.choice(([], [], [_Sent(rng.choice(others))]))
-        pipeline = [*before, *rng.choice(([], [self._push()])), self._blocking_pop()]
+        pipeline = [*before, *rng.choice(([], [self._push()])), *self._last_pops()]
         earlier = rng.choice(([], [], [self._push()], [_Sent(words("INCR", queue.counter))]))
         for packet in filter(None, (earlier, pipeline)):
             self._expect(packet)
@@ -175,6 +175,9 @@ class Worker(ClientTask):
             case _:
                 take, add = self._blocking_pop(), self._push
         return rng.choice(([take], [add(), take], [add(), take], [add(), add(), take]))
+
+    def _last_pops(self) -> list[_Sent]:
+        return [self._blocking_pop()]
 
     def _job(self) -> bytes:
         self._jobs += 1
@@ -215,6 +218,18 @@ class Worker(ClientTask):
             if (expected := jobs.popleft() if jobs else None) != _last_word(reply):
                 raise Broken(f"{self}: {sent.command} has returned {reply} instead of {expected}")
             self.world.event_log.counts["job taken"] += expected is not None
+
+
+class BatchWorker(Worker):
+    """Takes several jobs with consecutive blocking commands, which share a commit while they find data."""
+
+    def _step(self) -> list[_Sent]:
+        steps = [Worker._step(self) for _ in range(self.rng.choice((2, 3, 5)))]
+        return [add for step in steps for add in step[:-1]] + [step[-1] for step in steps]
+
+    def _last_pops(self) -> list[_Sent]:
+        count = self.rng.choice((2, 3))
+        return [self._push() for _ in range(count)] + [self._blocking_pop() for _ in range(count)]
 
 
 def _last_word(reply: Any) -> Any:

@@ -112,14 +112,17 @@ class Pipeliner(ClientTask):
     def use_connection(self) -> Steps[None]:
         self._history.sequences.append(sent := [])
         while not self.should_stop and self.rng.random() > 0.05:
-            kinds = self.rng.choice((range(2), range(5), range(11), range(11)))  # reads, plain commands, or anything
-            pipeline = [self._request(self.rng.choice(kinds)) for _ in range(self.rng.choice((2, 3, 6, 12)))]
+            pipeline = self._pipeline()
             sent += [request for request, _ in pipeline]
             yield from self.send_in_packets([command for request, _ in pipeline for command in request.commands])
             for request, read in pipeline:
                 reply = (yield from self.replies(len(request.commands)))[-1]
                 _complete(request, read, reply)
             yield self.think_s()
+
+    def _pipeline(self) -> list[tuple[Request, bytes | None]]:
+        kinds = self.rng.choice((range(2), range(5), range(11), range(11)))  # reads, plain commands, or anything
+        return [self._request(self.rng.choice(kinds)) for _ in range(self.rng.choice((2, 3, 6, 12)))]
 
     def _request(self, kind: int) -> tuple[Request, bytes | None]:
         """Returns a new request, and the log whose value is its reply or the last element of that."""
@@ -143,6 +146,19 @@ class Pipeliner(ClientTask):
             ([multi, append, publish, execute], [own], None),
         ][kind]
         return request, read
+
+
+class WaitingPipeliner(Pipeliner):
+    """Follows each request with a WAIT or WAITAOF that its commit implies."""
+
+    def _pipeline(self) -> list[tuple[Request, bytes | None]]:
+        wait = words(self.rng.choice(("WAIT 0 0", "WAIT 1 0", "WAIT 1 100", "WAITAOF 1 1 100")))
+        pipeline = []
+        for request in super()._pipeline():
+            waiting = self._history.add(str(self))
+            waiting.commands.append(wait)
+            pipeline += [request, (waiting, None)]
+        return pipeline
 
 
 def _complete(request: Request, read: bytes | None, reply: Any) -> None:
