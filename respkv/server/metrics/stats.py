@@ -54,7 +54,7 @@ class Stats:
         self.rejected = 0
         self.error_codes: Counter[str] = Counter()
         self.by_command: defaultdict[Spec, CommandStats] = defaultdict(CommandStats)
-        self.batched: Counter[Spec] = Counter()  # batched calls, which are not timed individually
+        self.batched: defaultdict[Spec, int] = defaultdict(int)  # batched calls; a Counter is twice as slow
         self.batched_s = 0.0  # the total time of those calls
         self.commands_per_s = 0
         self._sample = (self._now(), 0)

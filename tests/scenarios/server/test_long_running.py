@@ -41,6 +41,8 @@ def test_neither_info_nor_the_periodic_checks_visit_idle_clients(sim: Sim) -> No
     visits = []
 
     class Observed(Connection):
+        __slots__ = ()
+
         def __getattribute__(self, name: str) -> Any:
             visits.append(name)
             return super().__getattribute__(name)
