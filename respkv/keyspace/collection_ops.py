@@ -37,6 +37,12 @@ class CollectionOps(WriteTxn):
         super().__init__(engine, now, slot_record)
         self.encodings = Encodings()
 
+    def type_of(self, key: bytes) -> int:
+        """Takes the type from a cached root page if possible, which saves reading its record."""
+        if self.batch is None and (root := self.pages.cached(key)) is not None:
+            return root.type & ~TREE_FLAG if self.exists(key) else 0
+        return super().type_of(key)
+
     def collection(self, kind: type[C], key: bytes, *, whole: bool = True) -> C | None:
         """The collection of class `kind` stored under `key`; None if the key is absent.
 

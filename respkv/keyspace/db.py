@@ -318,8 +318,8 @@ class Database:
     def expire_at_ms(self, key: bytes) -> int:
         return self._db.expire_at_ms(self._prefix + key)
 
-    def check_expiry_applied(self, key: bytes) -> None:
-        self._db.check_expiry_applied(self._prefix + key)
+    def check_expiry_applied(self, keys: Iterable[bytes]) -> None:
+        self._db.check_expiry_applied(map(self._prefix.__add__, keys))
 
     def note_uses(self, keys: Iterable[bytes]) -> None:
         self._db.note_uses([self._prefix + key for key in keys])

@@ -7,7 +7,8 @@ for every reader. Its record is removed later, by a Raft log entry. Methods take
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from respkv import errors
 from respkv.keyspace.ahead import AheadView, with_expiry
@@ -211,12 +212,15 @@ class ReadView:
         """Whether `key` has a record that has expired, not counting the changes of the open write transaction."""
         return 0 < (self._stored.expiry(key) or 0) <= self.now_ms
 
-    def check_expiry_applied(self, key: bytes) -> None:
-        """Raises `ReadNeedsLog` if a read would find `key` expired, but its expiry is later than the timestamp of the
-        last applied entry. Such a read must go through the log, or the key could reappear under a leader whose clock is
-        behind."""
-        if self.batch is None and self._engine.clock_ms < (self._engine.expiry(key) or 0) <= self.now_ms:
-            raise ReadNeedsLog
+    def check_expiry_applied(self, keys: Iterable[bytes]) -> None:
+        """Raises `ReadNeedsLog` if a read would find one of `keys` expired, but its expiry is later than the timestamp
+        of the last applied entry. Such a read must go through the log, or the key could reappear under a leader whose
+        clock is behind."""
+        if self.batch is None:
+            engine = self._engine
+            for key in keys:
+                if (at_ms := engine.expiry(key)) and engine.clock_ms < at_ms <= self.now_ms:
+                    raise ReadNeedsLog
 
     def note_uses(self, keys: Iterable[bytes]) -> None:
         """Records a use of `keys`, if uses are tracked (`respkv.keyspace.usage`). Call it before they are written."""
@@ -286,11 +290,17 @@ class ReadView:
     def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """The values of string keys; None for those that are absent or hold another type. Raises RespError when the
         values exceed the reply size limit. Outside a write transaction, cached values do not count towards it."""
-        one, meter = self._string_or_none, Meter(self.tunables)
+        meter = Meter(self.tunables)
         if self.batch is not None:
-            return meter.collect(map(one, keys))
-        found = zip(keys, map(self._cached, keys), strict=True)
-        return [value if isinstance(value, bytes) else meter.add(one(key)) for key, value in found]
+            return meter.collect(map(self._string_or_none, keys))
+        engine, now_ms, values = self._engine, partial(int, self.now_ms), []
+        for key in keys:
+            value: Any = self._cached(key)
+            if type(value) is not bytes:
+                value = engine.get_plain(engine.bucket_of(key), key, now_ms)
+                value = meter.add(self._string_or_none(key) if value is False else value)
+            values.append(value)
+        return values
 
     def _string_or_none(self, key: bytes) -> bytes | None:
         try:

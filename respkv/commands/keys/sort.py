@@ -276,8 +276,7 @@ def _keys_of_patterns(patterns: list[bytes], elements: list[bytes]) -> list[byte
 def _values(db: Db, keys: list[bytes], field: bytes, meter: Meter) -> list[bytes | None]:
     """Returns the string at each key, or with a `field`, that field of each hash. Invalid keys count as missing."""
     valid = [key for key in keys if len(key) <= KEY_BYTES_MAX and not key.startswith(RESERVED)]
-    for key in valid:
-        db.check_expiry_applied(key)
+    db.check_expiry_applied(valid)
     db.note_uses(valid)
     found = meter.collect(_field(db, key, field) for key in valid) if field else meter.add(db.strings(valid))
     return found if len(valid) == len(keys) else list(map(dict(zip(valid, found, strict=True)).get, keys))

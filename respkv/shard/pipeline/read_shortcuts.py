@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import Any, Final
 
 from respkv.keyspace.events import MISS
-from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.system import bucket_of, prefix_of
 from respkv.shard.protocol.operations import reads_of_plain_keys
 from respkv.shard.protocol.runs import BY_OP, database_of
@@ -38,7 +37,7 @@ def read_by_shortcut(state: LocalState, args: list[bytes], now: float, *, only_g
     if type(value) is tuple:
         value = machine.live_value(value, now)
     elif value is None:
-        value = without_waiting(machine.fetcher, state.get_plain, bucket_of(key), key)
+        value = state.get_plain(bucket_of(key), key)
     if value is False:
         return NO_SHORTCUT
     if value is None:

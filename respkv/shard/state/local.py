@@ -20,6 +20,7 @@ GetPlain = Callable[[int, bytes], bytes | Literal[False] | None]
 """GET's fast path, which reads a value by slot and key directly from storage.
 
 Returns None for a missing key, and False if GET must take the slow path: normal execution as a command.
+Raises `ColdRead`.
 """
 
 _NO_CACHE = ReadCache(0)

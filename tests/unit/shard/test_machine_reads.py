@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.values import ReadNeedsLog
+from respkv.reply import Simple
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 from tests.support.one_leader import Leader, leading
 
@@ -33,6 +36,26 @@ def test_a_key_expired_only_by_the_local_clock_is_read_through_the_log(leader: L
         leader.machine.read(args)
     leader("SET unrelated 1")
     leader.machine.read(args)
+
+
+@pytest.mark.parametrize("args", READS[:4])
+def test_the_fast_path_also_leaves_such_a_key_to_the_log(leader: Leader, args: list[bytes]) -> None:
+    spec = COMMANDS[args[0]]
+    leader.now_ms += 19
+    leader.machine.answer(spec, args, args[spec.key_slice], 1.0)
+    leader.now_ms += 1
+    with pytest.raises(ReadNeedsLog):
+        leader.machine.answer(spec, args, args[spec.key_slice], 2.0)
+
+
+def test_the_type_of_a_cached_collection_needs_no_record(leader: Leader) -> None:
+    leader("HSET h f v", "PEXPIRE h 10", "SADD s m", "RPUSH l a")
+    leader("SET s string", "DEL l")
+    with patch.object(leader.engine, "type_of", side_effect=AssertionError):
+        assert leader.machine.read([b"TYPE", b"h"]) == Simple(b"hash")
+    leader.now_ms += 10
+    types = [leader.machine.read([b"TYPE", key], stale=True) for key in (b"h", b"s", b"l")]
+    assert types == [Simple(b"none"), Simple(b"string"), Simple(b"none")]
 
 
 def test_a_key_read_as_expired_is_not_alive_for_an_entry_in_flight(leader: Leader) -> None:
