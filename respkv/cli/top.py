@@ -24,8 +24,8 @@ from respkv.admin.overview import Watcher
 from respkv.admin.sample import CROSS_SHARD_COUNTERS, sample_cluster
 from respkv.cli import output
 from respkv.cli.output import Fitted, cell, message
+from respkv.cli.servers import address_of
 from respkv.cli.status import (
-    address_of,
     describe_cluster,
     describe_downtime,
     describe_free_space,
