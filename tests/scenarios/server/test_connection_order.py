@@ -69,14 +69,12 @@ def test_the_messages_of_scripts_and_transactions_keep_their_place(nodes):
         assert messages(subscriber, 7) == [b"%d" % n for n in range(1, 8)]
 
 
-@pytest.mark.parametrize(
-    ("events", "is_ordered", "waits"), [("Ex", True, False), ("E$", True, True), ("E$", False, False)]
-)
-def test_a_forwarded_write_waits_for_an_earlier_message_only_if_it_is_reported_and_ordered(events, is_ordered, waits):
+@pytest.mark.parametrize(("events", "is_ordered"), [("Ex", True), ("E$", True), ("E$", False)])
+def test_forwarded_writes_between_messages_share_their_commits(events, is_ordered):
     with Sim(notify_keyspace_events=events, ordered_pipelines=is_ordered) as sim:
-        before = sim.handle("a").group.applied
+        before = sim.log_entries()
         sim.connect("b").pipeline(*["SET key 1", "PUBLISH news 1"] * 20)
-        assert (sim.handle("a").group.applied - before >= 20) == waits
+        assert sim.log_entries() - before <= 3
 
 
 def test_an_idle_tracking_client_costs_other_pipelines_no_commits():
