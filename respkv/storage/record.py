@@ -209,7 +209,7 @@ def contents(record: bytes, key: bytes) -> Record | None:
     record_type, expire_ms, key_bytes, _ = _HEADER.unpack_from(record)
     if key_bytes != len(key):
         return None
-    return Record(record_type, expire_ms, record[HEADER_BYTES + key_bytes : -TRAILER_BYTES])
+    return make_record((record_type, expire_ms, record[HEADER_BYTES + key_bytes : -TRAILER_BYTES]))
 
 
 def read(buffer: Contents | bytes, offset: int, end: int) -> tuple[bytes, Record] | None:

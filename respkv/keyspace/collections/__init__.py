@@ -13,5 +13,5 @@ classes in the module `data_types`, whatever the size.
 - A page's *lower bound* is its separator key in the parent node. Fields and members are ordered by their *field
   checksum*, which is their CRC-32.
 - The *page cache* (`PageCache`, not the operating system's) holds decoded pages, and encodes changed ones as records. A
-  *packed page* is cached only as its image, which saves most of its memory.
+  *packed page* of a large list is cached only as its image, which saves most of its memory.
 """

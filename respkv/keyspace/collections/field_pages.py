@@ -26,7 +26,6 @@ from respkv.keyspace.collections.pages import (
     decode_items,
     earliest,
     encode,
-    exact_copy,
     replayed,
 )
 from respkv.keyspace.collections.rank_pages import Ranks
@@ -54,7 +53,6 @@ _INTERNED_FIELDS_MAX: Final = 32
 _NAMES_MAX: Final = 10_000
 _NAME_BYTES_MAX: Final = 64  # interned names outlive their pages
 _names: dict[bytes, bytes] = {}
-_NO_FIELDS: Final[dict[bytes, Any]] = {}  # shared by all packed pages, and never written
 
 
 def intern_field(field: bytes) -> bytes:
@@ -203,22 +201,13 @@ class Fields(Page):
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Fields:
         value = records[0].value
         if record_type == HASH and value[0] == _PAIR:
-            data, expiries = _decode_expiring(value)
+            page = cls(record_type, key, *_decode_expiring(value))
         else:
-            data, expiries = _decode_fields(record_type, value), {}
-        page = replayed(cls(record_type, key, data, expiries or None), records)
+            page = cls(record_type, key, _decode_fields(record_type, value))
+        replayed(page, records)
         if page.expiries:
             page.due_ms = min(page.expiries.values())
         return page
-
-    def pack(self) -> None:
-        """Replaces the items with their image, unless fields have expiries. The page must have no pending changes."""
-        if not self.expiries:
-            self.packed_image = exact_copy(self.image())
-            self.data, self.order, self.names = _NO_FIELDS, None, None
-
-    def unpack(self) -> None:
-        self.data, self.packed_image = _decode_fields(self.type, self.packed_image), b""
 
     def replay(self, words: list[Any]) -> None:
         data = self.data

@@ -172,7 +172,7 @@ class Generations:
 
     def recount(self, root: Page) -> None:
         """Updates the memory accounting for a cached root page that has grown without a write, for example by being
-        unpacked. Like a load, this may evict other pages."""
+        parsed. Like a load, this may evict other pages."""
         if self._older.get(root.key) is root:
             self._promote(root.key)
         if self._newer.get(root.key) is root:

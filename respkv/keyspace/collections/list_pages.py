@@ -34,7 +34,7 @@ class Items(Page):
     @property
     def memory_bytes(self) -> int:
         size = PAGE_BYTES + LIST_BYTES + len(self.key) + (STRING_BYTES + SLOT_BYTES) * len(self.data)
-        return size + (len(self.packed_image) or self.base_bytes + self.delta_bytes)
+        return size + self.base_bytes + self.delta_bytes
 
     def rekeyed(self, key: bytes) -> Page:
         return Items(self.type, key, self.data)
@@ -77,11 +77,13 @@ class ListPage(Items):
     """One page of a large list. Most such pages are idle and packed, which needs a third of the memory.
 
     Attributes:
+        packed_image: the image while the page is packed; it then holds no decoded items.
         count: the number of items in the packed image.
         in_use: whether the page is among the few that the page cache keeps unpacked for commands. Only the cache may
             pack it then.
     """
 
+    packed_image: bytes = b""
     count: int = 0
     in_use: bool = False
 
@@ -91,6 +93,12 @@ class ListPage(Items):
 
     def __len__(self) -> int:
         return self.count if self.packed_image else len(self.data)
+
+    @property
+    def memory_bytes(self) -> int:
+        if self.packed_image:
+            return PAGE_BYTES + LIST_BYTES + len(self.key) + len(self.packed_image)
+        return super().memory_bytes
 
     def image(self) -> bytes:
         return self.packed_image or encode(self.data)
@@ -112,5 +120,6 @@ class ListPage(Items):
             self.packed_image, self.count, self.data = exact_copy(encode(self.data)), len(self.data), []
 
     def unpack(self) -> None:
+        """Decodes a packed page. Call this before its items are read or changed."""
         if self.packed_image:
             self.data, self.packed_image = decode_items(self.packed_image), b""

@@ -7,7 +7,7 @@ order. Both are encoded in MessagePack. The module of each subclass of `Page` de
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import islice, pairwise
+from itertools import pairwise
 from typing import Any, Final, Self, TypeVar
 
 import msgspec
@@ -60,7 +60,6 @@ class _PageState(msgspec.Struct, kw_only=True, gc=False, eq=False):
         was_large: in a root, whether removed items had required Redis's large encoding (for OBJECT ENCODING).
         base_bytes: the size of the stored image; 0 forces the next record to be an image.
         delta_bytes, deltas: the size and number of the deltas stored since the image.
-        packed_image: the image while the page is packed; it then holds no decoded items.
     """
 
     log: Sequence[Any] = ()
@@ -72,7 +71,6 @@ class _PageState(msgspec.Struct, kw_only=True, gc=False, eq=False):
     base_bytes: int = 0
     delta_bytes: int = 0
     deltas: int = 0
-    packed_image: bytes = b""
 
 
 class Page(_PageState, gc=False, eq=False):
@@ -116,10 +114,6 @@ class Page(_PageState, gc=False, eq=False):
         """Applies the operations of a delta. `words` is its decoded value, which lists them in order."""
         raise NotImplementedError
 
-    def unpack(self) -> None:
-        """Decodes a packed page. Call this before its items are read or changed."""
-        raise NotImplementedError
-
     def pieces(self, count: int, check: Check) -> list[tuple[Bound, Self]]:
         """Splits the page into at most `count` pages, whose `key` the caller assigns, and returns each with its lower
         bound. `check` is called periodically, so that the caller can yield to the event loop."""
@@ -138,11 +132,12 @@ class Page(_PageState, gc=False, eq=False):
 
     def loaded(self, records: list[Record]) -> Self:
         """Records the sizes of the `records` from which the page was loaded, and returns the page."""
-        base, *deltas = [len(record.value) for record in records]
-        self.base_bytes, self.deltas = base, sum(map(bool, deltas))
+        self.base_bytes = len(records[0].value)
+        for record in records[1:]:
+            self.deltas += bool(record.value)
+            self.delta_bytes += len(record.value) + DELTA_BYTES
         if self.deltas > _DELTAS_READ:
             self.deltas = DELTAS_MAX
-        self.delta_bytes = sum(deltas) + DELTA_BYTES * len(deltas)
         return self
 
     def take_log(self) -> bytes:
@@ -214,7 +209,7 @@ def cuts(count: int, pieces: int) -> list[tuple[int, int]]:
 
 def replayed(page: P, records: list[Record]) -> P:
     """Applies the deltas in `records` to `page`, which was decoded from the first record, and returns it."""
-    for record in islice(records, 1, None):
+    for record in records[1:]:
         if record.value:
             page.replay(decode(record.value))
     return page.loaded(records)

@@ -1,4 +1,4 @@
-"""Small collections are packed soon after their creation, and behave the same afterwards."""
+"""Small collections are evicted from the page cache soon after their creation, and behave the same afterwards."""
 
 from __future__ import annotations
 
@@ -12,23 +12,33 @@ FIELDS = " ".join(f"field{number} {number}" for number in range(20))
 
 
 def create_others(shard: OneShard) -> None:
-    """Creates enough collections for all earlier ones to be packed, and deletes them again."""
-    keys = [b"other%d" % number for number in range(page_cache.UNPACKED_NEW_MAX)]
+    """Creates enough collections for all earlier ones to be evicted, and deletes them again."""
+    keys = [b"other%d" % number for number in range(page_cache.NEW_MAX)]
     with shard.batch():
         for key in keys:
             shard.db.set_collection(SetValue, key, [b"x"])
     shard([b"DEL", *keys])
 
 
-def test_a_hash_is_packed_once_and_unpacked_by_its_next_use(shard: OneShard) -> None:
-    shard(f"HSET h {FIELDS}")
-    unpacked_bytes = shard.db.pages.used_bytes
+@pytest.mark.parametrize(
+    ("create", "read"),
+    [("HSET k a 1", "HLEN k"), ("RPUSH k a", "LLEN k"), ("SADD k a", "SCARD k"), ("ZADD k 1 a", "ZCARD k")],
+)
+def test_a_collection_is_evicted_once_and_stays_after_its_next_use(shard: OneShard, create: str, read: str) -> None:
+    shard(create)
+    cached_bytes = shard.db.pages.used_bytes
     create_others(shard)
-    assert shard.db.pages.used_bytes < unpacked_bytes / 3
-    assert shard("HLEN h") == 20
-    assert shard.db.pages.used_bytes == unpacked_bytes
+    assert shard.db.pages.used_bytes == 0
+    assert shard(read) == 1
     create_others(shard)
-    assert shard.db.pages.used_bytes == unpacked_bytes
+    assert shard.db.pages.used_bytes == cached_bytes > 0
+
+
+def test_a_list_that_has_become_large_stays_cached(shard: OneShard) -> None:
+    shard("RPUSH k a")
+    shard("RPUSH k" + " item" * 1000)
+    create_others(shard)
+    assert shard.db.pages.holds(b"k")
 
 
 @pytest.mark.parametrize(
@@ -40,17 +50,18 @@ def test_a_hash_is_packed_once_and_unpacked_by_its_next_use(shard: OneShard) -> 
         (["HSET k a 1 b 2", "HEXPIRE k 100 FIELDS 1 a"], ["HTTL k FIELDS 2 a b"]),
         (["HSET k a 1", "EXPIRE k 100"], ["RENAME k other", "HGETALL other", "TTL other"]),
         (["HSET k a 1"], ["PERSIST k", "EXPIRE k 100", "COPY k other", "HGETALL other", "MEMORY USAGE k"]),
+        (["RPUSH k a b c", "LPOP k"], ["LPUSH k d", "LRANGE k 0 -1"]),
         (["SADD k b a 3"], ["SMEMBERS k", "SADD k a c", "SCARD k"]),
         (["SADD k a", "SRANDMEMBER k"], ["SPOP k", "EXISTS k"]),
         (["ZADD k 2 a 1 b -inf c", "ZRANGE k 0 -1"], ["ZADD k 0 a", "ZRANGE k 0 -1 WITHSCORES"]),
     ],
 )
-def test_packing_changes_no_reply(shard: OneShard, setup: list[str], commands: list[str]) -> None:
+def test_eviction_changes_no_reply(shard: OneShard, setup: list[str], commands: list[str]) -> None:
     replies = []
-    for is_packed in (False, True):
+    for is_evicted in (False, True):
         for command in setup:
             shard(command)
-        if is_packed:
+        if is_evicted:
             create_others(shard)
         replies.append([shard(command) for command in commands])
         shard("DEL k other")
@@ -58,7 +69,7 @@ def test_packing_changes_no_reply(shard: OneShard, setup: list[str], commands: l
     assert replies[0] == replies[1]
 
 
-def test_a_change_to_a_packed_hash_is_stored(shard: OneShard) -> None:
+def test_a_change_to_an_evicted_hash_is_stored(shard: OneShard) -> None:
     shard(f"HSET h {FIELDS} large {'x' * 500}")
     create_others(shard)
     shard("HSET h field0 new")
