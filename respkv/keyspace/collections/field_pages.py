@@ -23,6 +23,7 @@ from respkv.keyspace.collections.pages import (
     STRING_BYTES,
     Bound,
     Page,
+    Shift,
     decode_items,
     earliest,
     encode,
@@ -255,6 +256,16 @@ class Fields(Page):
             scores = array("d", [score for score, _ in rows])
             self.order = Ranks(self.type, b"", scores, [member for _, member in rows])
         return self.order
+
+
+def shifted_fields(content: Any, shift: Shift, *, is_delta: bool) -> Any:
+    """The decoded image or delta of a hash's leaf page, with `shift` applied to its expiries."""
+    if is_delta:
+        return [shift(word) if type(word) is int else word for word in content]
+    if isinstance(content, dict):  # no field has an expiry
+        return content
+    values, expiries = content
+    return values, {field: shift(at_ms) for field, at_ms in expiries.items()}
 
 
 def plain_hash(key: bytes, records: list[Record]) -> dict[bytes, bytes] | None:

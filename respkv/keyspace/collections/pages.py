@@ -6,7 +6,7 @@ order. Both are encoded in MessagePack. The module of each subclass of `Page` de
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from typing import Any, Final, Self, TypeVar
 
@@ -34,6 +34,8 @@ Order = tuple[float, bytes]
 Bound = int | Order | bytes
 """The lower bound of a page in a tree: the CRC-32 of a field, a sorted set's `Order`, or the sort key of a stream item,
 such as an entry id."""
+Shift = Callable[[int], int]
+"""Converts an expiry to another clock."""
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode: Final = msgspec.msgpack.Decoder(list[Any]).decode

@@ -29,7 +29,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 from msgspec import field
 
-from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Page, cuts, decode, earliest, encode, replayed
+from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Page, Shift, cuts, decode, earliest, encode, replayed
 from respkv.keyspace.suspension import Check
 from respkv.keyspace.values import TREE_FLAG
 from respkv.storage.record import Record
@@ -228,6 +228,28 @@ def collection_id_and_last(records: list[Record]) -> tuple[bytes, int]:
 def with_collection_id(image: bytes, collection_id: bytes) -> bytes:
     """The image of a root with another id."""
     return encode([collection_id, *_decode_root(image)[1:]])
+
+
+def is_node(content: Any) -> bool:
+    """Whether the decoded image or delta of a page of a hash is that of a node, which has the record type of a leaf.
+
+    A node's image starts with its height and its delta with an operation, whereas a leaf's start with fields.
+    """
+    return isinstance(content, list) and isinstance(content[0], int | list)
+
+
+def shifted_node(content: list[Any], shift: Shift, *, is_delta: bool) -> list[Any]:
+    """The decoded image or delta of a node, with `shift` applied to its children's expiries."""
+    if is_delta:
+        return [[*rest, shift(due) if len(rest) == 2 else list(map(shift, due))] for *rest, due in content]
+    *rest, child_due_ms = content
+    return [*rest, list(map(shift, child_due_ms))]
+
+
+def shifted_root(content: list[Any], shift: Shift, *, is_delta: bool) -> list[Any]:
+    """Like `shifted_node`, for the root of a hash, which has one tree."""
+    *header, top = content
+    return [*header, shifted_node(top, shift, is_delta=is_delta)]
 
 
 class Root(Page):
