@@ -32,7 +32,7 @@ from collections.abc import Iterable, Sequence
 from functools import reduce
 from itertools import accumulate, chain, islice, repeat
 from math import floor, inf, sqrt
-from operator import add, sub
+from operator import add, and_, or_, sub
 from struct import iter_unpack, unpack
 from typing import Final
 
@@ -343,11 +343,13 @@ class _Packing:
     """The operations on packed registers of one width."""
 
     def __init__(self, width: int) -> None:
-        self._half, self._quarter = width * REGISTERS // 2, width * REGISTERS // 4
-        self._first_half, self._first_quarter = (1 << self._half) - 1, (1 << self._quarter) - 1
-        self._low_bits = ((1 << width * REGISTERS) - 1) // ((1 << width) - 1)  # the lowest bit of each register
-        self._high_bits = self._low_bits << 5
-        self._other_bits = self._high_bits - self._low_bits
+        low_bits = ((1 << width * REGISTERS) - 1) // ((1 << width) - 1)  # the lowest bit of each register
+        self._high_bits = low_bits << 5
+        self._other_bits = self._high_bits - low_bits
+        # The registers form `width` parts, and each part is moved one bit further up than the one before.
+        part_bits = width * -(-REGISTERS // width)
+        self._part_shifts = [number * (part_bits - 1) for number in range(width)]
+        self._part_masks = [low_bits % (1 << part_bits) << bit for bit in range(5 + width)]
 
     def maximum(self, one: int, other: int) -> int:
         """The maximum of each pair of registers."""
@@ -360,12 +362,11 @@ class _Packing:
     def histogram(self, packed: int) -> list[int]:
         """Counts the registers of each value, by dividing them into groups by one of their bits after another."""
         groups = {0: -1}  # by the value of the bits so far, a mask of the registers
+        parts = [packed >> shift for shift in self._part_shifts]
         for bit in reversed(range(6)):
-            if not (are_set := packed >> bit & self._low_bits):
+            # The order does not matter, so the parts are interleaved to one bit per register, which keeps masks short.
+            if not (are_set := reduce(or_, map(and_, parts, self._part_masks[bit:])) >> bit):
                 continue
-            # The order does not matter, so folding the registers into the gaps makes the masks a quarter as long.
-            are_set = are_set & self._first_half | are_set >> self._half - 1
-            are_set = are_set & self._first_quarter | are_set >> self._quarter - 2
             for value, group in list(groups.items()):
                 if higher := group & are_set:
                     groups[value], groups[value | 1 << bit] = group ^ higher, higher
