@@ -14,7 +14,7 @@ from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.collections.pages import Order, Page
 from respkv.keyspace.collections.rank_pages import Ranks
-from respkv.keyspace.collections.tree import Root, count_items
+from respkv.keyspace.collections.tree import Root, count_items, items_before
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.suspension import CHUNK_ITEMS, sorted_in_chunks
 from respkv.keyspace.values import SORTED_SET
@@ -97,14 +97,14 @@ class SortedSetValue(Mapping):
             assert isinstance(root, Fields)
             return self._ranked(root).rank_of(order)
         path, ranks = self._descend(1, order)
-        before: int = ranks.rank_of(order)
-        return before + sum([node.before(at) for node, at in path])
+        rank: int = ranks.rank_of(order)
+        return items_before(path) + rank
 
     def ranks_between(self, low: float, high: float) -> range:
         """The ranks of the members whose score is at least `low` and less than `high`."""
         root: Any = self.root
         path, ranks = self._descend(1, (low, b"")) if type(root) is Root else ([], self._ranked(root))
-        before, scores = sum([node.before(at) for node, at in path]), ranks.scores
+        before, scores = items_before(path), ranks.scores
         start, end = bisect_left(scores, low), bisect_left(scores, high)
         return range(before + start, before + end if end < len(scores) else self.position((high, b"")))
 
@@ -119,7 +119,7 @@ class SortedSetValue(Mapping):
 
     def slice(self, start: int, stop: int, meter: Meter | None = None) -> list[tuple[bytes, float]]:
         """The members with ranks `[start:stop]`, with their scores. `meter` checks the members of a large sorted set
-        against the reply size limit as they are loaded."""
+        against the reply size limit before each further page is loaded."""
         return list(zip(*self.columns(start, stop, meter)))  # noqa: B905 - `strict` makes the call much slower
 
     def columns(self, start: int, stop: int, meter: Meter | None = None) -> tuple[list[bytes], list[float]]:
@@ -201,7 +201,7 @@ class SortedSetValue(Mapping):
             node, at = path[-1]
             ranks: Any = self._db.pages.child(root, 1, node, at)
             end = min(node.counts[at], first + stop - start)
-            if meter is not None:
-                meter.add_strings(ranks.members[first:end])
             yield ranks, first, end
             start += end - first
+            if meter is not None and start < stop:
+                meter.add_strings(ranks.members[first:end])

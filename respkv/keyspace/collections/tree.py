@@ -110,7 +110,7 @@ class TreeNode(Page):
                 rest += counts[at]
                 if rest >= 0:
                     return at, rest
-        ends = self.ends or self._compute_ends()
+        ends = self.ends or self.compute_ends()
         at = bisect_right(ends, position)
         return at, position - ends[at - 1]
 
@@ -126,11 +126,7 @@ class TreeNode(Page):
             if position < self.counts[at] + (earlier_ends[at - 1] if at else 0):
                 return at
 
-    def before(self, at: int) -> int:
-        """The number of items before child number `at`."""
-        return (self.ends or self._compute_ends())[at - 1] if at else 0
-
-    def _compute_ends(self) -> list[int]:
+    def compute_ends(self) -> list[int]:
         self.ends = list(accumulate(self.counts))
         return self.ends
 
@@ -211,6 +207,15 @@ def count_items(path: Path, difference: int) -> None:
                 node.ends = []
             if difference > 0 and node.earlier_ends:
                 node.earlier_ends = []
+
+
+def items_before(path: Path) -> int:
+    """The number of items in the leaf pages before the one at the end of `path`."""
+    count = 0
+    for node, at in path:
+        if at:
+            count += (node.ends or node.compute_ends())[at - 1]
+    return count
 
 
 def items_in(page: Page) -> int:
