@@ -22,6 +22,7 @@ _RADIAN: Final = pi / 180.0
 _LEVELS: Final = 26
 _WORD: Final = (1 << 64) - 1
 _SIZE: Final = 1 << _LEVELS  # the number of columns, and of rows, in the finest grid
+_COLUMN_DEGREES: Final = 2 * LONGITUDE_MAX / _SIZE  # its multiples are exact, unlike those of a row's height
 _ALPHABET: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
 _LETTER_PAIRS: Final = [first + second for first in _ALPHABET for second in _ALPHABET]
 _SPREAD: Final = [int(f"{number:b}", 4) for number in range(512)]
@@ -197,7 +198,7 @@ def score_of(point: Degrees) -> int:
 def point_at(column: int, row: int) -> Degrees:
     """Returns the centre of a cell of the finest grid. A cell beyond the map counts as on its edge."""
     return (
-        middle(column, LONGITUDE_MAX) if column < _SIZE else LONGITUDE_MAX,
+        (column + 0.5) * _COLUMN_DEGREES - LONGITUDE_MAX if column < _SIZE else LONGITUDE_MAX,
         middle(row, LATITUDE_MAX) if row < _SIZE else LATITUDE_MAX,
     )
 
