@@ -204,6 +204,9 @@ class BitcaskReader(RecordReader):
         entry = self.buckets[bucket].get(key)
         if entry is None:
             return []
+        if entry < CHAIN_MIN and entry & SIZE_MASK < SIZE_MASK:  # as most small collections are
+            found = self._record_at(entry, key)
+            return [] if found.type == STRING else [found]
         *deltas, base = links(entry)
         if base & SIZE_MASK == SIZE_MASK and self._measure_at(base, key)[0] == STRING:
             return []
