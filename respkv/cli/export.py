@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from respkv.admin.client import ClientError
+from respkv.admin.transfer import refuse_incomplete
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.output import creating
 from respkv.cli.output import failed, print_error, progress, warn
@@ -18,10 +19,6 @@ from respkv.system import signals
 
 _NICE: Final = 5  # an export yields the CPU to nodes on the same machine
 _USERS_OMITTED: Final = "the backup does not include ACL users; --users includes them"
-
-
-def refuse_incomplete(problem: str) -> None:
-    raise ClientError(f"{problem}; --allow-incomplete continues regardless", "ERR")
 
 
 @signals.exit_on_termination()

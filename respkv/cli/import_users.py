@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-import respkv.server.commands  # noqa: F401 - ACL rules may name these commands
 from respkv.acl.user import DEFAULT
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.pipeline import lacks_password

@@ -180,10 +180,12 @@ def cell(value: object, style: str = "") -> Text:
 @contextmanager
 def progress(what: str) -> Iterator[Callable[[int, int], None]]:
     """Shows a progress bar if standard error is a terminal. Yields a callback that takes `(done, total)`."""
+    if not sys.stderr.isatty():  # spares the imports
+        yield lambda _done, _total: None
+        return
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
-    errors = console(stderr=True)
     columns = (TextColumn("{task.description}", markup=False), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
-    with Progress(*columns, console=errors, transient=True, disable=not errors.is_terminal) as shown:
+    with Progress(*columns, console=console(stderr=True), transient=True) as shown:
         task = shown.add_task(printable(what), total=None)
         yield lambda done, total: shown.update(task, completed=done, total=total)

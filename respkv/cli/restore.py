@@ -17,7 +17,7 @@ from respkv.admin.backup.flushes import FlushBurst
 from respkv.admin.backup.objects import Archive, ArchiveError
 from respkv.admin.backup.points import NotRestorable, Point
 from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
-from respkv.admin.backup.target import check_target, refuse_standby
+from respkv.admin.backup.target import check_target
 from respkv.admin.backup.times import format_time, format_with_age, parse_time_us
 from respkv.admin.backup.unfinished import RestoreRecord, RestoreRecords
 from respkv.admin.backup.verifying import check_objects, trial_restore, trial_timelines
@@ -27,6 +27,7 @@ from respkv.admin.transfer.export.output import creating
 from respkv.admin.transfer.files import FileError, Output
 from respkv.admin.transfer.target.connection import nodes_of
 from respkv.admin.transfer.target.evictions import failing_on_eviction
+from respkv.admin.transfer.target.standby import refuse_standby
 from respkv.admin.transfer.target.tally import Tally
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users
@@ -34,7 +35,7 @@ from respkv.cli.backup import destination_of
 from respkv.cli.backup_list import describe_periods, report_bad_objects
 from respkv.cli.output import failed, print_error, progress, say, warn
 from respkv.cli.status import human_bytes
-from respkv.cli.transfer import Import, reporting_incomplete, target_address
+from respkv.cli.transfer import Import, register_server_commands, reporting_incomplete, target_address
 from respkv.config import ConfigError, parsing
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.printable import counted, printable
@@ -235,6 +236,8 @@ def _describe_databases(numbers: frozenset[int]) -> str:
 
 def _write(choice: _Choice, scope: RestoreScope, output: Output, now_ms: int = 0) -> Contents:
     catalog, point, burst = choice
+    if scope.with_users:
+        register_server_commands()
     with progress("replaying the archive") as on_progress:
         contents = Restore(catalog, point, scope, warn, now_ms, burst).write(output, on_progress)
     if contents.key_count or contents.expired_count:

@@ -16,12 +16,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
-from respkv.admin.backup.target import refuse_standby
 from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.master import Master
 from respkv.admin.overview import query_node
 from respkv.admin.sentinels import LOGIN_REMEDY, NO_OPTIONS, SentinelOptions, may_be_sentinel
-from respkv.admin.transfer import OnIncomplete
+from respkv.admin.transfer import OnIncomplete, refuse_incomplete
 from respkv.admin.transfer.declarations import Command
 from respkv.admin.transfer.files import FileError, OnForeignIndexes, Writer, redis_version
 from respkv.admin.transfer.foreign import Conversion
@@ -40,11 +39,11 @@ from respkv.admin.transfer.target.connection import TargetError, nodes_of
 from respkv.admin.transfer.target.copying import copy_file
 from respkv.admin.transfer.target.evictions import failing_on_eviction
 from respkv.admin.transfer.target.indexes import declarations_to_copy
+from respkv.admin.transfer.target.standby import refuse_standby
 from respkv.admin.transfer.target.tally import Tally, how_to_complete
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import UserPlan, plan_users, restore_users, stored_users
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
-from respkv.cli.export import refuse_incomplete
 from respkv.cli.import_users import copy_users, name_omitted_users
 from respkv.cli.live_import import ctrl_c, describe_progress, finish, follow, reporting_progress
 from respkv.cli.output import failed, print_error, progress, warn
@@ -101,6 +100,11 @@ class Import:
             print_error(advice)
 
 
+def register_server_commands() -> None:
+    """Completes the command table, for ACL rules and replayed writes. It is slow, and RDB files need only the rest."""
+    import respkv.server.commands  # noqa: F401
+
+
 def is_address(source: str) -> bool:
     """Whether `source` names a server rather than a file. As with --url, `host:port` is enough."""
     return source.startswith(("redis://", "rediss://", "valkey://", "valkeys://")) or (
@@ -155,6 +159,8 @@ def run_import(
             raise ConfigError("--keep-existing", "needs --once, because following the source would change kept keys")
         addresses, only_database = source_addresses(source)
         master = Master(addresses, sentinel, print_error, tunables)
+    if master is not None or with_users:
+        register_server_commands()
     remedy = how_to_complete(is_live=master is not None, replaces=replaces, keeps_existing=keeps_existing)
     try:
         target = nodes_of(target_address(url, only_database))
@@ -192,7 +198,9 @@ def _import_file(path: Path | None, job: Import, *, with_users: bool) -> None:
     name = path or "standard input"
     with ExitStack() as cleanup:
         with progress(f"reading {name}") as on_progress:
-            file = cleanup.enter_context(open_as_rdb(path, on_progress, job.on_incomplete, job.unsupported))
+            file = cleanup.enter_context(
+                open_as_rdb(path, on_progress, job.on_incomplete, job.unsupported, register_server_commands)
+            )
         stored = stored_users(file)
         if with_users and stored is None:
             raise FileError(f"{name} has no ACL users; only `respkv export --users` includes them")

@@ -12,16 +12,12 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, TypeVar
 
-import structlog
-
 from respkv.keyspace.suspension import SLICE_S
 from respkv.keyspace.values import ColdRead, ReadNeedsLog, UnknownType, raise_cold_read
 from respkv.reply import RespError
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged, StorageError
 from respkv.storage.fetching import Fetch, Fetcher
-
-log = structlog.get_logger(__name__)
 
 WINDOW: Final = 64
 """The number of fetches that one prefetch has in progress. It bounds the wait of those that start later."""
@@ -115,8 +111,10 @@ class Prefetch(Fetch):
 
     def _on_error(self, error: Exception) -> None:
         if not (isinstance(error, _EXPECTED_ERRORS) or self._fetcher.has_logged_bug):
+            import structlog  # slow to import, and most tools have no log
+
             self._fetcher.has_logged_bug = True  # a traceback for each command would overload the node
-            log.error("prefetch_failed", exc_info=error)
+            structlog.get_logger(__name__).error("prefetch_failed", exc_info=error)
 
     def _repeat(self, lookup: Lookup, fetches_left: int) -> None:
         self._waiting -= 1

@@ -18,8 +18,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from struct import Struct
+from typing import TYPE_CHECKING
 
-from respkv.raft.log import Entry, ShardLog
+if TYPE_CHECKING:  # an export decodes entries, and need not import PySyncObj
+    from respkv.raft.log import Entry, ShardLog
 
 # Limits on bytes, as multiples of the size of a full chunk:
 UNCOMMITTED_CHUNKS = 16  # uncommitted in the leader's log

@@ -13,14 +13,10 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Final, NamedTuple
 
-import structlog
-
 from respkv import errors
 from respkv.reply import RespError
 from respkv.search.schema import Definition, VectorField
 from respkv.system.imports import IMPORT_LOCK, trial_import
-
-log = structlog.get_logger()
 
 MODULES: Final = ("respkv.search.aggregate", "respkv.search.searching", "respkv.search.hybrid", "respkv.search.indexer")
 
@@ -108,8 +104,10 @@ def _import(group: _Group) -> str:
     """Imports a group unless that has been tried. Returns why it has failed, or ""."""
     with IMPORT_LOCK:
         if not _was_tried(group) and (reason := _import_in_child(group) or _import_here(group)):
+            import structlog  # slow to import, and most tools have no log
+
             _failures[group] = f"{reason} and restart the node"
-            log.error("search_library_failed", reason=_failures[group])
+            structlog.get_logger().error("search_library_failed", reason=_failures[group])
         return _failures.get(group, "")
 
 

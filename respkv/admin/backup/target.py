@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Container
 from typing import Final
 
-from respkv.acl.standby import POSITION_KEY, PROMOTED
 from respkv.admin.backup.restoring import Contents, RestoreScope
 from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
-from respkv.admin.client import Address, ClientError, error_code
-from respkv.admin.overview import gather, query_node
+from respkv.admin.client import Address, ClientError
+from respkv.admin.overview import gather
 from respkv.admin.transfer.definitions import by_name
-from respkv.admin.transfer.pipeline import ReadingPipeline, checked
+from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.source import is_cluster
 from respkv.admin.transfer.target.copying import libraries_at
 from respkv.admin.transfer.target.indexes import declarations_at
@@ -63,23 +62,6 @@ def check_target(
                 raise ClientError(
                     f"the target has another search index or alias named '{printable(command[1])}'; {remedy}"
                 )
-
-
-def refuse_standby(target: Address, verb: str) -> None:
-    """Raises ClientError if `target` may be a standby, which must not differ from its source."""
-    with ReadingPipeline(target) as server:
-        value = server.ask([("GET", POSITION_KEY)])[0]
-    key = POSITION_KEY.decode()
-    if error_code(value) in ("NOPERM", "MOVED"):
-        if (read_only := query_node(target).info.get("standby_read_only")) is None:
-            raise ClientError(f"cannot tell whether {target} is a standby, because `GET {key}` fails: {value}")
-        is_standby = read_only == "1"
-    else:
-        is_standby = checked(value) not in (None, PROMOTED)
-    if is_standby:
-        raise ClientError(
-            f"{target} is a standby; {verb} into its source, or promote it with `SET {key} {PROMOTED.decode()}`"
-        )
 
 
 def check_standby(target: Address, scope: RestoreScope, histories: Container[str]) -> None:

@@ -13,7 +13,7 @@ import shutil
 import sys
 import tempfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
@@ -21,7 +21,6 @@ from typing import IO, Final
 
 from respkv.admin.transfer import OnIncomplete, OnProgress
 from respkv.admin.transfer.aof import parser
-from respkv.admin.transfer.aof.replay import Part, convert
 from respkv.admin.transfer.files import FileError, is_rdb
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.fileio.disk import naming
@@ -36,11 +35,12 @@ def open_as_rdb(
     on_progress: OnProgress,
     on_incomplete: OnIncomplete,
     unsupported: Unsupported,
+    before_replay: Callable[[], None] = lambda: None,
 ) -> Iterator[IO[bytes]]:
     """Yields an RDB file with the data of `path`, or of standard input if it is None.
 
-    `unsupported` collects the keys and commands of an append-only file that respkv cannot import. Raises FileError if
-    the input is corrupt or unsupported, and OSError if I/O fails.
+    `unsupported` collects the keys and commands of an append-only file that respkv cannot import. `before_replay` is
+    called only for such a file. Raises FileError if the input is corrupt or unsupported, and OSError if I/O fails.
     """
     with ExitStack() as closing:
         if path is not None and (path.is_dir() or path.suffix == _MANIFEST_SUFFIX):
@@ -48,7 +48,7 @@ def open_as_rdb(
             # All files are opened first, because a running server deletes them after a rewrite.
             opened = [closing.enter_context(each.open("rb")) for each in paths]
             parts = [
-                Part(each.name, _map(_decompressed(file, closing), closing))
+                (each.name, _map(_decompressed(file, closing), closing))
                 for each, file in zip(paths, opened, strict=True)
             ]
         else:
@@ -65,10 +65,13 @@ def open_as_rdb(
                     raise FileError("not an RDB file or an append-only file")
                 yield file
                 return
-            parts = [Part(path.name if path else "standard input", data)]
+            parts = [(path.name if path else "standard input", data)]
+        from respkv.admin.transfer.aof.replay import Part, convert  # imports a whole shard
+
+        before_replay()
         converted = closing.enter_context(tempfile.TemporaryFile())
         with naming(tempfile.gettempdir()):
-            convert(parts, converted, on_progress, on_incomplete, unsupported)
+            convert([Part(*part) for part in parts], converted, on_progress, on_incomplete, unsupported)
             converted.flush()
         yield converted
 
