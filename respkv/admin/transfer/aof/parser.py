@@ -18,11 +18,14 @@ from collections.abc import Iterator
 from mmap import mmap
 from typing import Final, NamedTuple
 
+import hiredis
+
 from respkv.admin.transfer import files
 from respkv.admin.transfer.files import FileError
 from respkv.quoting import UnbalancedQuotesError, split_words
 
 MANIFEST_BYTES_MAX: Final = 1 << 20
+_SHORT_BYTES: Final = 2048
 _ARRAY: Final = re.compile(rb"\*([1-9][0-9]{0,9})\r\n")
 _BULK: Final = re.compile(rb"\$([0-9]{1,10})\r\n")
 _TRUNCATED_HEADER: Final = re.compile(rb"(?:[*$][0-9]{0,10}\r?)?\Z")
@@ -88,8 +91,13 @@ def _parse(data: bytes | mmap, at: int) -> tuple[list[bytes], int]:
         if (newline := data.find(b"\n", at)) < 0:
             raise _Truncated
         return [], newline + 1
-    count, at = _header(_ARRAY, data, at)
-    words = []
+    count, first = _header(_ARRAY, data, at)
+    # Most commands are short, and each of their words is one line. Encoding those lines again shows whether that is so.
+    words = data[first : first + _SHORT_BYTES].split(b"\r\n", 2 * count)[1::2]
+    packed = hiredis.pack_command(tuple(words))
+    if data[at : at + len(packed)] == packed:
+        return words, at + len(packed)
+    words, at = [], first
     for _ in range(count):
         size, at = _header(_BULK, data, at)
         end = at + size

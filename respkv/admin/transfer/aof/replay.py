@@ -38,7 +38,7 @@ from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, 
 from respkv.commands.core.table import COMMANDS, resolve
 from respkv.errors import KnownError
 from respkv.keyspace import rdb
-from respkv.keyspace.rdb.strings import UNLIMITED
+from respkv.keyspace.rdb.strings import UNLIMITED, Reader
 from respkv.keyspace.rdb.values import STRING_CODE
 from respkv.keyspace.system import DATABASES_MAX, LAYOUT
 from respkv.printable import printable
@@ -151,7 +151,9 @@ class _Replay:
         for key in self._shard.live_keys():
             name, value = self._aliased.get(key.name, key.name), b""
             if key.code == STRING_CODE and len(key.encoded) <= _PLACEHOLDER_BYTES_MAX:
-                value = rdb.load(key.payload, UNLIMITED).content
+                value = Reader(
+                    key.encoded, 0, len(key.encoded), version=rdb.VERSION, available_bytes=UNLIMITED
+                ).string()
             if value.startswith(self._placeholder):
                 self._unsupported.add("key", value.removeprefix(self._placeholder).decode(errors="replace"), name)
             else:

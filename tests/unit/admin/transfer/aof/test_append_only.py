@@ -44,6 +44,18 @@ def test_a_log_that_is_cut_at_any_byte_ends_after_a_whole_command_or_transaction
         assert parser.complete_end(data[:size], 0) == max(end for end in ends if end <= size)
 
 
+@pytest.mark.parametrize("value", [b"", b"\r\n", b"a\r\n$1\r\nb", b"a\r", b"x" * 2020, b"x" * 5000], ids=len)
+def test_a_word_may_have_any_length_and_line_breaks(value: bytes) -> None:
+    logged = [[b"SET", b"key", value], [b"MSET", value, value, b"a", b"b"]]
+    data = encode_commands(logged)
+    assert [words for _, words in parser.commands(data, 0, parser.complete_end(data, 0))] == logged
+
+
+def test_a_short_command_is_parsed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(parser, "_BULK", None)
+    assert parser.complete_end(data := encode_commands([[b"SET", b"key", b"value"]]), 0) == len(data)
+
+
 def test_nothing_expires_before_the_end_of_the_log() -> None:
     assert replay("SET a 1 PXAT 5000; INCR a; PERSIST a; SET b 1 PXAT 5000; INCR b") == {b"a": b"2"}
 
