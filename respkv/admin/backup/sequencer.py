@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -30,11 +30,13 @@ from respkv.fileio.checksum import crc32
 from respkv.keyspace import system
 from respkv.keyspace.system import CLUSTER_MAP, DATABASES_MAX, INTENT_KEY, RECORDS_BUCKET, client_key, system_key
 from respkv.raft.chunking import LAST, PIECE
-from respkv.raft.log import Entry
 from respkv.shard.protocol.backup import LogPage, SnapshotInfo
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, decode_intent
 from respkv.shard.protocol.entry import entry_at, rows_of, written
 from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD, Columns
+
+if TYPE_CHECKING:  # a restore need not import PySyncObj
+    from respkv.raft.log import Entry
 
 STEP_BACK_MS_MAX: Final = 10_000
 """If a shard's time of day goes back further, its entries would long get misleading times, so the timeline ends."""
