@@ -68,6 +68,7 @@ def live_keys(
 
 def _keys_of(db: Db, now_ms: int, matches: _Matches | None) -> Iterator[DumpedKey]:
     engine, prefix = db.wait_for_engine(), db.stored(b"")
+    wants_all = matches is None and not engine.expiring_count
 
     def is_wanted(name: bytes) -> bool:
         if matches is not None and not matches(name):
@@ -78,7 +79,7 @@ def _keys_of(db: Db, now_ms: int, matches: _Matches | None) -> Iterator[DumpedKe
         names = filter(is_wanted, db.keys.in_disk_order())
     else:
         with closing(bulk):
-            large = set(bulk.add(prefix + name for name in db.keys if is_wanted(name)))
+            large = set(bulk.add(prefix + name for name in db.keys if wants_all or is_wanted(name)))
             yield from _read_in_bulk(db, bulk)
         names = filter(lambda name: prefix + name in large, db.keys.in_disk_order() if large else ())
     for name in names:

@@ -53,11 +53,12 @@ from respkv.keyspace.values import BLOOM, HASH, JSON, LIST, SET, SORTED_SET, STR
 
 STRING_CODE: Final = 0
 EXPIRING_HASH: Final = 24
+SINGLE_STRINGS: Final = frozenset((STRING_CODE, *range(9, 14), 16, 17, 20))
+"""The codes whose data is one string."""
 
 _SCORE: Final = Struct("<d")
 _TIME: Final = Struct("<q")
 _EXPIRY_MAX: Final = (1 << 46) - 1  # the latest expiry of a hash field
-_SINGLE_STRINGS: Final = frozenset((0, *range(9, 14), 16, 17, 20))
 _STRINGS_OF_ITEMS: Final = {1: 1, 2: 1, 4: 2, 14: 1}
 """The number of strings per item, for the codes whose data is a count followed by strings."""
 _SORTED_SET_CODE: Final = 5
@@ -173,7 +174,7 @@ def is_known_code(code: int, version: int) -> bool:
 
 def skip_value(code: int, source: Reader) -> None:
     """Skips the value that follows `code`, decoding as little of it as possible."""
-    if code in _SINGLE_STRINGS:
+    if code in SINGLE_STRINGS:
         source.skip_string()
     elif code in streams.CODES:
         streams.skip_stream(source, streams.CODES[code])
