@@ -13,8 +13,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import hiredis
@@ -93,13 +92,20 @@ class CommandStream:
         return self._commands.popleft() if self._commands else None
 
 
-@contextmanager
-def interpreting(command: Sequence[bytes]) -> Iterator[None]:
+class interpreting:  # noqa: N801 - used like a function
     """Converts an IndexError or ValueError from parsing the arguments of `command` to BadReplication.
 
-    A master replicates only valid commands, so a missing or non-numeric argument is a protocol violation.
+    A master replicates only valid commands, so a missing or non-numeric argument is a protocol violation. It is entered
+    twice per write, and `contextmanager` would cost several times as much.
     """
-    try:
-        yield
-    except (IndexError, ValueError):
-        raise BadReplication("a malformed command", b" ".join(word[:_SHOWN_BYTES] for word in command[:8])) from None
+
+    def __init__(self, command: Sequence[bytes]) -> None:
+        self._command = command
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, (IndexError, ValueError)):
+            shown = b" ".join(word[:_SHOWN_BYTES] for word in self._command[:8])
+            raise BadReplication("a malformed command", shown) from None
