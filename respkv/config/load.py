@@ -407,6 +407,7 @@ def _resolve(values: dict[str, Any]) -> Config:
         listed = ", ".join(node.id for node in nodes)
         raise ConfigError("node", f"{node_id!r} is not among cluster.nodes ({listed}); to add it, set join")
     else:
+        _check_joining_port(own, nodes)
         if own.get("host") and "bind" not in own:
             own["bind"] = own["host"]
             # With a loopback address, it may share its machine with a node that needs 127.0.0.1.
@@ -427,6 +428,17 @@ def _resolve(values: dict[str, Any]) -> Config:
     config = Config(**own, cluster=Cluster(**cluster, nodes=nodes))
     _check(config)
     return config
+
+
+def _check_joining_port(own: Mapping[str, Any], founders: tuple[ClusterNode, ...]) -> None:
+    """Refuses a copy of a TLS-only founder's configuration in which `port` would default to a plain port."""
+    tls_port = own.get("tls_port")
+    if "port" not in own and tls_port != Config.port and any(node.port == tls_port for node in founders):
+        raise ConfigError(
+            "port",
+            f"the cluster accepts only TLS, but this node would serve its data in plaintext on port {Config.port}. On a"
+            f" new node, add the line port = {tls_port}; to keep both ports, add port = {Config.port}",
+        )
 
 
 def _implied_tls(own: Mapping[str, Any], *, has_cluster_port: bool, has_secret: bool) -> dict[str, Any]:

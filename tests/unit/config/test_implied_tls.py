@@ -39,6 +39,16 @@ def test_a_further_tls_cluster_port_does_not_leave_the_default_one_open() -> Non
         loaded(tls_port=6379, tls_cluster_port=7380)
 
 
+def test_a_node_that_joins_a_tls_only_cluster_opens_no_plain_port_by_default() -> None:
+    joining = {"node": "n2", "host": "b", "join": "rediss://a:7001", "cluster_secret": SECRET}
+    with pytest.raises(ConfigError, match="add the line port = 7001"):
+        loaded(**joining, cluster_nodes="n1=a:7001", tls_port=7001)
+    assert loaded(**joining, cluster_nodes="n1=a:7001", tls_port=7001, port=7001).tls_cluster_port == 8001
+    assert loaded(**joining, cluster_nodes="n1=a:7001", tls_port=7001, port=6379).port == 6379
+    assert loaded(**joining, cluster_nodes="n1=a:6379", tls_port=6379).tls_cluster_port == 7379
+    assert loaded(**joining, cluster_nodes="n1=a:6379", tls_port=6380).port == 6379  # as plain as the founder
+
+
 @pytest.mark.parametrize(
     ("options", "mode"),
     [
