@@ -45,11 +45,18 @@ OF_PARSER = ("cyclopts", "rich", "msgspec", "concurrent", "logging")
         ("health --url {url}", (*OF_NODES, *OF_ENGINES, "rich", "msgspec")),
         ("status --url {url} --json", (*OF_NODES, *OF_ENGINES, "rich")),
         ("--help", OF_NODES + OF_ENGINES),
-        ("export --url {url}", (*OF_NODES, "respkv.admin.backup.restoring", "respkv.admin.transfer.target")),
+        ("import {dump} --url {url}", (*OF_NODES, "respkv.shard.state", "pysyncobj", "structlog", "asyncio", "rich")),
+        (
+            "export --url {url}",
+            (*OF_NODES, "pysyncobj", "respkv.admin.backup.restoring", "respkv.admin.transfer.target"),
+        ),
     ],
 )
-def test_a_short_command_imports_no_heavy_module(words: str, unwanted: tuple[str, ...], url: str) -> None:
-    command = [sys.executable, "-c", TELLING, *words.format(url=url).split()]
+def test_a_short_command_imports_no_heavy_module(
+    words: str, unwanted: tuple[str, ...], url: str, tmp_path: Path
+) -> None:
+    (dump := tmp_path / "empty.rdb").write_bytes(b"REDIS0010\xff" + bytes(8))
+    command = [sys.executable, "-c", TELLING, *words.format(url=url, dump=dump).split()]
     done = subprocess.run(command, cwd=ROOT, stdin=subprocess.DEVNULL, capture_output=True, check=True)
     modules = done.stdout.decode(errors="replace").splitlines()[-1].split()
     assert "respkv.cli" in modules
