@@ -60,3 +60,15 @@ def test_a_bug_in_a_later_step_fails_only_that_command(sim: Sim) -> None:
     sim.expects_internal_errors = True
     failure, size = sim.connect("c").pipeline("DEBUG TWICE never", "DBSIZE")
     assert ("internal error" in str(failure), size) == (True, KEYS)
+
+
+@pytest.mark.parametrize("node", ["a", "b", "c"])
+def test_the_only_shard_counts_and_picks_keys_without_steps(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Sim(nodes=3, shards=1) as sim:
+        sha = sim.call("a", "SCRIPT LOAD return").decode()
+        monkeypatch.delattr(MultiStepCall, "of")
+        queries = "DBSIZE", "RANDOMKEY"
+        replies = sim.connect(node).pipeline(
+            *queries, "SET key 1", *queries, f"SCRIPT EXISTS {sha} other", "SELECT 1", *queries
+        )
+        assert replies == [0, None, b"OK", 1, b"key", [1, 0], b"OK", 0, None]
