@@ -125,6 +125,7 @@ class Deadlines:
         self.work = 0
         self._earliest_ms = [_NEVER] * buckets
         self._block_earliest_ms = [_NEVER] * -(-buckets // self._block_buckets)
+        self._overall_earliest_ms = _NEVER
         self.horizons_ms = [_NEVER] * buckets
         self._fronts: dict[int, dict[int, _Front]] = {}  # by bucket, then by the lowest hash of the leaf
         self._due_counts: _DueCounts | None = None
@@ -206,6 +207,7 @@ class Deadlines:
             block = bucket // self._block_buckets
             if at_ms < self._block_earliest_ms[block]:
                 self._block_earliest_ms[block] = at_ms
+                self._overall_earliest_ms = min(self._overall_earliest_ms, at_ms)
         fronts = self._fronts.get(bucket)
         if fronts is None:
             self.horizons_ms[bucket] = self._earliest_ms[bucket]
@@ -293,7 +295,7 @@ class Deadlines:
 
         The bounds are valid at every yield, so the caller may stop there or start another search.
         """
-        if not self.count:
+        if not self.count or now_ms < self._overall_earliest_ms:
             return
         block_earliest_ms, earliest_ms = self._block_earliest_ms, self._earliest_ms
         covering = range(buckets.start // self._block_buckets, -(-buckets.stop // self._block_buckets))
@@ -304,6 +306,8 @@ class Deadlines:
                 if bucket in buckets:
                     yield from self._search_bucket(bucket, now_ms)
             block_earliest_ms[block] = min(earliest_ms[start:stop])
+        if blocks:
+            self._overall_earliest_ms = min(block_earliest_ms)
 
     def _search_bucket(self, bucket: int, now_ms: int) -> Iterator[dict[bytes, int]]:
         table = self.tables[bucket]

@@ -204,7 +204,7 @@ class KeydirQueries(BitcaskReader):
 
     def key_at(self, buckets: range, position: int) -> bytes:
         """The key at `position` in the concatenation of `buckets`."""
-        part, position = self._keydir.key_counts.locate(buckets, position)
+        part, position = self._keydir.key_counts.locate(buckets.start, position)
         return Positions(self.buckets[part.start : part.stop]).key_at(position)
 
     def sample(self, buckets: range, sample_size: int, rng: random.Random) -> list[bytes]:

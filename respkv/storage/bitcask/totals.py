@@ -60,15 +60,20 @@ class Total:
         self._measure = measure
         self._stale = spans.watch()
         self._sums = [0] * (len(spans.edges) - 1)
+        self._starts: list[int] | None = None  # the running sum before each span
 
     def over(self, buckets: range) -> int:
-        return sum(self._sums_in(buckets))
+        if len(buckets) < _SPAN_BUCKETS:
+            return self._sum(buckets)
+        starts = self._updated_starts()
+        return self._before(buckets.stop, starts) - self._before(buckets.start, starts)
 
-    def locate(self, buckets: range, position: int) -> tuple[range, int]:
-        """Returns the part of `buckets` in which the running sum exceeds `position`, and the position within it."""
-        starts = list(accumulate(self._sums_in(buckets), initial=0))
-        index = bisect_right(starts, position) - 1
-        return self._part(self._spans.covering(buckets)[index], buckets), position - starts[index]
+    def locate(self, first: int, position: int) -> tuple[range, int]:
+        """Returns the span in which the running sum from bucket `first` exceeds `position`, and the position in it."""
+        starts = self._updated_starts()
+        position += self._before(first, starts)
+        span = bisect_right(starts, position) - 1
+        return range(self._edges[span], self._edges[span + 1]), position - starts[span]
 
     def occupied(self, buckets: range, sum_min: int = 1) -> Iterator[range]:
         """Yields parts of `buckets` that include all non-empty tables. Writes are allowed between them.
@@ -80,6 +85,7 @@ class Total:
         for span in self._spans.covering(buckets):
             if span in self._stale:
                 self._refresh(span)
+                self._starts = None
             if size := self._sums[span]:
                 found += size
                 if found < sum_min:
@@ -92,19 +98,18 @@ class Total:
         if found:
             yield range(start, buckets.stop)
 
-    def _sums_in(self, buckets: range) -> list[int]:
+    def _updated_starts(self) -> list[int]:
         self._spans.publish()
-        while self._stale:
-            self._refresh(self._stale.pop())
-        spans = self._spans.covering(buckets)
-        sums = self._sums[spans.start : spans.stop]
-        if sums and (self._edges[spans.start] != buckets.start or self._edges[spans.stop] != buckets.stop):
-            for end in (0, -1):
-                sums[end] = self._sum(self._part(spans[end], buckets))
-        return sums
+        if self._stale or self._starts is None:
+            while self._stale:
+                self._refresh(self._stale.pop())
+            self._starts = list(accumulate(self._sums, initial=0))
+        return self._starts
 
-    def _part(self, span: int, buckets: range) -> range:
-        return range(max(self._edges[span], buckets.start), min(self._edges[span + 1], buckets.stop))
+    def _before(self, bucket: int, starts: list[int]) -> int:
+        span = bisect_right(self._edges, bucket) - 1
+        edge = self._edges[span]
+        return starts[span] if bucket == edge else starts[span] + self._sum(range(edge, bucket))
 
     def _refresh(self, span: int) -> None:
         self._sums[span] = self._sum(range(self._edges[span], self._edges[span + 1]))

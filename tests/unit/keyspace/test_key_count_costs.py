@@ -42,6 +42,7 @@ def test_six_times_the_keys_do_not_double_the_work_of_any_step(shard: OneShard, 
     }
     work = {}
     for count in (FEW, MANY):
+        assert shard("DBSIZE") == 0  # the first count after FLUSHALL visits all buckets
         fill(shard, range(count), prefix)
         work[count] = {name: lines_of(step) for name, step in steps.items()}
     assert {name: lines for name, lines in work[MANY].items() if lines > 2 * work[FEW][name] + 1000} == {}

@@ -151,3 +151,13 @@ def test_remove_all_skips_keys_without_a_deadline_and_counts_a_repeated_key_once
     deadlines.set_all([0, 0, 12], [b"a", b"b", b"c"], [5, 5, 5])
     deadlines.remove_all([0, 0, 3, 12, 12], [b"a", b"a", b"absent", b"absent", b"c"])
     assert (deadlines.count, all_due(deadlines, 5)) == (1, [b"b"])
+
+
+def test_a_search_visits_no_block_before_the_earliest_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    keydir, deadlines = new(300)
+    set_all(keydir, [(b"renewed", 10), (b"other", 90), (b"renewed", 80)])
+    assert all_due(deadlines, 50) == []  # this raises the outdated bound
+    with monkeypatch.context() as patch:
+        patch.delattr(deadlines, "_block_earliest_ms")
+        assert all_due(deadlines, 79) == []
+    assert all_due(deadlines, 80) == [b"renewed"]

@@ -51,13 +51,13 @@ def test_totals_equal_a_count_of_all_tables(dict_keys_max: int) -> None:
 
 
 def test_every_position_is_located_in_its_part() -> None:
-    sizes = [bucket % 3 * (bucket > 300) for bucket in range(600)]
+    sizes = [bucket % 3 * (not 100 < bucket <= 300) for bucket in range(600)]
     spans = Spans([0, 600])
     total, some = Total(spans, sizes, int), range(5, 590)
     spans.touch(range(600))
     for position in range(total.over(some)):
-        part, within = total.locate(some, position)
-        assert sum(sizes[some.start : part.start]) + within == position
+        part, within = total.locate(some.start, position)
+        assert sum(sizes[: part.start]) + within == sum(sizes[: some.start]) + position
         assert within < sum(sizes[part.start : part.stop])
 
 
