@@ -106,7 +106,7 @@ def test_info_keyspace_counts_live_keys(sim: Sim, wire: Wire) -> None:
     sim.run(0.01)
     keys, expires, ttl = info(wire, "keyspace")["db0"].split(",")
     assert keys == "keys=2"
-    assert expires in ("expires=1", "expires=2")  # `gone` counts until it is removed
+    assert expires == "expires=1"
     assert 40_000_000 < int(ttl.removeprefix("avg_ttl=")) <= 100_000_000
 
 

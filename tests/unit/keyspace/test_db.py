@@ -121,7 +121,7 @@ def test_a_flush_resets_the_expiry_index(shard: OneShard) -> None:
     shard.db.now_ms += 10
     assert sorted(shard.db.wait_for_engine().deadlines.due(shard.db.now_ms, 5)) == [b"b", b"c"]
     assert len(shard.db.keys) == 0
-    assert shard.db.keys.expiry_figures() == (2, 0)
+    assert shard.db.wait_for_engine().expiring_count == 2
 
 
 def test_expiry_figures_for_info(shard: OneShard) -> None:

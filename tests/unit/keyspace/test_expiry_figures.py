@@ -26,11 +26,11 @@ def test_each_database_has_its_own_figures(tmp_path: Path) -> None:
     assert figures == [(6000, 1000), (6000, 2000), (0, 0), (1, 16_000)]
 
 
-def test_the_average_ttl_ignores_keys_that_have_expired(tmp_path: Path) -> None:
+def test_the_figures_ignore_keys_that_have_expired(tmp_path: Path) -> None:
     shard = filled(tmp_path, {0: (3, 1), 1: (2, 0)})
     shard("PEXPIRE 0 5000")
     shard.db.now_ms = NOW_MS + 2000
-    assert [shard.db.database(number).keys.expiry_figures() for number in (0, 1)] == [(3, 3000), (2, 0)]
+    assert [shard.db.database(number).keys.expiry_figures() for number in (0, 1)] == [(1, 3000), (0, 0)]
 
 
 def test_several_large_databases_are_counted_exactly(tmp_path: Path) -> None:
