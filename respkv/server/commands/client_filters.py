@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Sequence
+from itertools import filterfalse
 from typing import Final
 
 from respkv import errors
@@ -78,12 +79,9 @@ def chosen(
                 raise errors.syntax()
             predicates[option] = _predicate(router, access, kind, values[0], clients.clock.now())
         at += 1 + len(values)
-    found = [connection for connection in candidates if _matches(predicates, connection)]
-    return [connection for connection in found if not (skip_me and connection is call.connection)]
-
-
-def _matches(predicates: dict[bytes, Predicate], connection: Connection) -> bool:
-    return all(predicate(connection) != option.startswith(b"NOT-") for option, predicate in predicates.items())
+    for option, predicate in predicates.items():
+        candidates = (filterfalse if option.startswith(b"NOT-") else filter)(predicate, candidates)
+    return [connection for connection in candidates if not (skip_me and connection is call.connection)]
 
 
 def _ids(words: Sequence[bytes]) -> Sequence[bytes]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from respkv.server.commands import client_filters
 from tests.sim.cluster import Sim
@@ -21,11 +21,12 @@ class CountingDict(dict[Any, Any]):
 
 
 def test_a_client_id_filter_visits_only_that_client() -> None:
-    with Sim(nodes=1) as sim, patch.object(client_filters, "_matches", wraps=client_filters._matches) as matches:
+    matches = Mock(return_value=True)
+    with Sim(nodes=1) as sim, patch.object(client_filters, "_by_id", return_value=matches):
         chosen = [sim.connect("a")("CLIENT ID") for _ in range(5)][2]
         assert len(sim.call("a", f"CLIENT LIST ID {chosen}").splitlines()) == 1
         assert sim.call("a", f"CLIENT KILL ID {chosen}") == 1
-        assert [call.args[1].session.id for call in matches.call_args_list] == [chosen, chosen]
+        assert [call.args[0].session.id for call in matches.call_args_list] == [chosen, chosen]
 
 
 def test_client_tracking_does_not_visit_the_prefixes_of_other_clients() -> None:
