@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 from typing import Final
 
 from respkv.config.guessable import PLACEHOLDER, SECRET_LENGTH_MIN, is_example_secret, weakness
@@ -34,15 +35,21 @@ _MISTAKES: Final = {
 def secret_mistakes(config: Config) -> dict[str, str]:
     """Returns the kind of mistake, by option name, for each secret that is probably not what the operator meant."""
     found = {}
-    for name, option in options().items():
-        if option.secret:
-            value = getattr(config.cluster if "." in name else config, option.field)
-            if "." in name:
-                if (kind := weakness(value)) and not (name == "cluster.secret" and is_example_secret(value)):
-                    found[name] = kind  # `cluster_warnings` reports the example
-            elif any(map(PLACEHOLDER.search, (value,) if isinstance(value, str) else value)):
-                found[name] = "placeholder"
+    for name, field in _secret_fields().items():
+        value = getattr(config.cluster if "." in name else config, field)
+        if not value:
+            continue
+        if "." in name:
+            if (kind := weakness(value)) and not (name == "cluster.secret" and is_example_secret(value)):
+                found[name] = kind  # `cluster_warnings` reports the example
+        elif any(map(PLACEHOLDER.search, (value,) if isinstance(value, str) else value)):
+            found[name] = "placeholder"
     return found
+
+
+@cache  # each INFO checks them
+def _secret_fields() -> dict[str, str]:
+    return {name: option.field for name, option in options().items() if option.secret}
 
 
 def mistake_warning(option: str, kind: str, nodes: Sequence[str]) -> str:

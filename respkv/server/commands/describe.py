@@ -69,7 +69,7 @@ def command_info(call: Call, renamed: RenamedCommands, tunables: Tunables) -> Re
     if not names:
         return command_(call, renamed)
     specs = {name: named(renamed, name) for name in set(names)}
-    infos = {spec: None if spec is None else describe.info(spec) for spec in set(specs.values())}
+    infos = {spec: None if spec is None else _described(call, describe.info, spec) for spec in set(specs.values())}
     sizes = {spec: size_of(info) for spec, info in infos.items()}
     check_size(sum(sizes[specs[name]] for name in names), tunables)
     return [infos[specs[name]] for name in names]

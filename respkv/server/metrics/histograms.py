@@ -5,7 +5,9 @@ A duration in nanoseconds is bucketed by its four most significant bits, so a pe
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Sequence
+from itertools import accumulate
 from typing import Final
 
 _STEPS_BITS: Final = 3
@@ -49,27 +51,21 @@ class LatencyHistogram:
         self._counts[bucket] = self._counts.get(bucket, 0) + 1
         self._corrected += 1
 
-    def _ordered(self) -> Iterator[tuple[int, int]]:
-        """Yields the buckets and their counts, without the durations that were replaced."""
-        replaced = min(self._added, self._corrected)
-        for bucket, count in sorted(self._counts.items()):
+    def _ordered(self) -> list[tuple[int, int]]:
+        """Returns the buckets and their counts, without the durations that were replaced."""
+        replaced, ordered = min(self._added, self._corrected), sorted(self._counts.items())
+        for at, (bucket, count) in enumerate(ordered):
             if count > replaced:
-                yield bucket, count - replaced
-            replaced = max(0, replaced - count)
+                return [(bucket, count - replaced), *ordered[at + 1 :]]
+            replaced -= count
+        return []
 
     def percentiles(self, requested: Sequence[float]) -> list[float]:
         """Returns the duration, in microseconds, at each of the `requested` percentiles."""
-        found = []
-        ordered = list(self._ordered())
-        for percent in requested:
-            left, bound = max(1, round(self.count * percent / 100)), 0
-            for bucket, count in ordered:
-                bound = _bound_ns(bucket)
-                left -= count
-                if left <= 0:
-                    break
-            found.append(bound / 1000)
-        return found
+        buckets, counts = zip(*(self._ordered() or [(0, 0)]), strict=True)
+        totals, last = list(accumulate(counts)), len(counts) - 1
+        ranks = [max(1, round(self.count * percent / 100)) for percent in requested]
+        return [_bound_ns(buckets[bisect_left(totals, rank, hi=last)]) / 1000 for rank in ranks]
 
     def histogram(self) -> dict[int, int]:
         """Returns the cumulative counts for LATENCY HISTOGRAM, by upper bound in microseconds.
