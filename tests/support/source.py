@@ -11,7 +11,7 @@ from typing import NamedTuple
 import respkv
 
 LEVELS = {"debug", "info", "warning", "error", "exception", "critical"}
-_LOGGER = re.compile(r"(log|audit_log|event)\b")  # also matches `log.bind(...)` and `log.get_logger()`
+_LOGGER = re.compile(r"(log|audit_log|event|structlog)\b")  # also matches `log.bind(...)` and `structlog.get_logger()`
 
 
 class LogEvent(NamedTuple):
