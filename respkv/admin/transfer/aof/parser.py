@@ -94,7 +94,7 @@ def _parse(data: bytes | mmap, at: int) -> tuple[list[bytes], int]:
     count, first = _header(_ARRAY, data, at)
     # Most commands are short, and each of their words is one line. Encoding those lines again shows whether that is so.
     words = data[first : first + _SHORT_BYTES].split(b"\r\n", 2 * count)[1::2]
-    packed = hiredis.pack_command(tuple(words))
+    packed = hiredis.pack_command(tuple(words))  # type: ignore[arg-type]
     if data[at : at + len(packed)] == packed:
         return words, at + len(packed)
     words, at = [], first
