@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from respkv.keyspace.system import NONE, SystemRecord
 from respkv.reply import RespError
-from respkv.shard.pipeline.admission import Restriction
+from respkv.shard.pipeline.admission import Admission
 from tests.support.clock import LONG_S
 
 
@@ -20,7 +20,7 @@ class Shard:
         self.record = record
         self.competing: list[bytes] = []
         self.error: RespError | None = None
-        self.restriction: Restriction | None = None
+        self.admission = Admission()
         self.timeout_s = LONG_S
 
     def submit(self, args, on_reply):

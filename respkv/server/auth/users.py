@@ -284,7 +284,7 @@ class SharedUsers(Service):
                 if await self._catch_up():
                     continue
                 return reply
-            restriction = self._handle.restriction
+            restriction = self._handle.admission.restriction
             if restriction is not None and restriction.least <= Growth.FEW_BYTES:  # the record is small
                 raise RespError(restriction.error.text)
             if not (access.record.version or access.is_unreadable):

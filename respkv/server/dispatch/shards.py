@@ -20,6 +20,7 @@ from respkv.reply_limit import size_of
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.admission import Admission
 from respkv.shard.pipeline.callers import Caller, Entrance
 from respkv.shard.state.settings import LookupCounts
 from respkv.storage.engine import LargeValueReader
@@ -40,22 +41,22 @@ class LargeValue:
     reader: LargeValueReader
 
 
-def admits(handle: ShardHandle, spec: Spec) -> bool:
+def admits(admission: Admission, spec: Spec) -> bool:
     """Returns whether admission control currently lets this command write to the shard."""
-    restriction = handle.restriction
+    restriction = admission.restriction
     return restriction is None or spec.growth < restriction.least
 
 
-def has_oversized_value(handle: ShardHandle, spec: Spec, args: Sequence[bytes]) -> bool:
+def has_oversized_value(admission: Admission, spec: Spec, args: Sequence[bytes]) -> bool:
     """Returns whether the command adds data, and one of its arguments alone exceeds `max-data-bytes`."""
-    return spec.growth is Growth.ADDS and 0 < handle.value_bytes_max < max(map(len, args), default=0)
+    return spec.growth is Growth.ADDS and 0 < admission.value_bytes_max < max(map(len, args), default=0)
 
 
-def check_admission(handle: ShardHandle, spec: Spec, args: Sequence[bytes] = ()) -> None:
+def check_admission(admission: Admission, spec: Spec, args: Sequence[bytes] = ()) -> None:
     """Raises an admission error, such as OOM or MISCONF, unless the shard `admits` the command and its `args` fit."""
-    if handle.restriction is not None and not admits(handle, spec):
-        raise RespError(handle.restriction.error.text)
-    if handle.value_bytes_max and has_oversized_value(handle, spec, args):
+    if admission.restriction is not None and not admits(admission, spec):
+        raise RespError(admission.restriction.error.text)
+    if admission.value_bytes_max and has_oversized_value(admission, spec, args):
         raise errors.value_above_data_limit()
 
 

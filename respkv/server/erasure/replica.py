@@ -168,7 +168,7 @@ class ReplicaErasure:
         if not self._can_fold():
             raise Incomplete(_OLD_NODE)
         handle = self._replica.handle
-        if (limit := handle.resource_restriction) is not None and growth_of(list(args)) >= limit.least:
+        if (limit := handle.admission.resource_restriction) is not None and growth_of(list(args)) >= limit.least:
             raise Incomplete(limit.error.text)
         reply = await awaited(partial(handle.submit, list(args)))
         if isinstance(reply, RespError):

@@ -137,12 +137,12 @@ class Degradation:
             has_substitute = self._node in degraded and _has_healthy_voter(group, view)
             group.elections.campaigns_last = has_substitute
             is_waived = has_substitute and self._node in confirmed
-            handle.waive(is_waived)
+            handle.admission.waive(is_waived)
             # A degraded leader's own restrictions protect the majority, and end without waiting for any report.
             protects = bool(short) and group.leader and (is_waived or self._node not in degraded)
             restriction = _disk_restriction(group, view, short) if protects else None
-            handle.refuse("disk", restriction or self._leaderless_restriction(replica, view), "majority")
-            handle.refuse("memory", _memory_restriction(group, short) if protects else None, "majority")
+            handle.admission.refuse("disk", restriction or self._leaderless_restriction(replica, view), "majority")
+            handle.admission.refuse("memory", _memory_restriction(group, short) if protects else None, "majority")
 
     def _leaderless_restriction(self, replica: Replica, view: ReportView) -> Restriction | None:
         """Returns a restriction if the shard lacks a leader for a cause that the free space does not show."""

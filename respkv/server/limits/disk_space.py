@@ -132,7 +132,7 @@ class DiskSpaceMonitor:
             self.is_low = restriction is not None
             log.warning("disk_nearly_full" if restriction else "disk_has_room_again", free_bytes=free)
         for handle in self._handles:
-            handle.refuse("disk", None if handle.machine is None else restriction)
+            handle.admission.refuse("disk", None if handle.machine is None else restriction)
         if restriction is not None and engines and not any(engine.reclaiming for engine in engines):
             self._reclaimed += 1
             engines[self._reclaimed % len(engines)].reclaim()

@@ -148,7 +148,7 @@ class Evictor(Service):
     def _use_data_limit(self) -> None:
         self._data = UsageLimit(self._data_limit.limit_bytes)
         for handle in self._handles:
-            handle.value_bytes_max = self._data.limit_bytes
+            handle.admission.value_bytes_max = self._data.limit_bytes
         if not self._data.limit_bytes:
             for replica in self._replicas:
                 replica.engine.stop_measuring_data()
@@ -373,8 +373,8 @@ class Evictor(Service):
         is_data_full = self._data.is_exceeded and not (self._memory.is_exceeded or self._maxmemory_bounds_data)
         restriction = _DATA_FULL if is_data_full else _FULL
         for handle in self._handles:
-            handle.refuse("memory", restriction if handle.shard in own else None)
-            handle.refuse("memory", restriction if handle.shard in self._announced_full else None, "leader")
+            handle.admission.refuse("memory", restriction if handle.shard in own else None)
+            handle.admission.refuse("memory", restriction if handle.shard in self._announced_full else None, "leader")
         self._announce()
 
     def _announce(self) -> None:

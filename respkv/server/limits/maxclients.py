@@ -61,7 +61,7 @@ class ConnectionLimit:
             self._full = full
             log.warning("too_many_data_files" if full else "data_files_have_room_again", data_files=data_files)
         for replica in self._replicas:
-            replica.handle.refuse("files", _FULL if full else None)
+            replica.handle.admission.refuse("files", _FULL if full else None)
 
     def _count_data_files(self) -> int:
         return sum(replica.engine.file_count for replica in self._replicas)

@@ -87,7 +87,9 @@ def _replica_fields(replica: Replica) -> Fields:
         "time_ahead_ms": replica.machine.time.ahead_ms(),
     }
     script = replica.machine.scripts.running
-    if script is not None and (replica.handle.restrictions["shard"] is not None or script.seconds >= _LONG_SCRIPT_S):
+    if script is not None and (
+        replica.handle.admission.restrictions["shard"] is not None or script.seconds >= _LONG_SCRIPT_S
+    ):
         fields["long_script"] = "function" if script.is_function else "script"
         fields["script_ms"] = int(script.seconds * 1000)
     lag = group.lag()

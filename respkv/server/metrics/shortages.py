@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def shortage_fields(sources: MetricSources) -> dict[str, Any]:
     """Returns the fields for `INFO respkv`. `disk_free_bytes` is empty if it is unknown."""
     report, free_bytes = _own_report(sources), _free_bytes(sources)
-    is_restricted = any(replica.handle.restriction is not None for replica in sources.replicas)
+    is_restricted = any(replica.handle.admission.restriction is not None for replica in sources.replicas)
     return {
         "writes_refused": int(is_restricted or (report.shortages not in ((), ("reads",)) and bool(sources.replicas))),
         "degraded": "+".join(report.shortages),
@@ -29,7 +29,7 @@ def shortage_fields(sources: MetricSources) -> dict[str, Any]:
 
 def rejecting_resources(replica: Replica) -> list[str]:
     """Returns the resources for lack of which the replica's node rejects writes to its shard."""
-    return [resource for resource in CAUSES if replica.handle.restrictions.get(resource) is not None]
+    return [resource for resource in CAUSES if replica.handle.admission.restrictions.get(resource) is not None]
 
 
 def register_shortage_gauges(metrics: Metrics, sources: MetricSources) -> None:

@@ -33,18 +33,49 @@ class Admission:
     """The restrictions that one node has recorded for one shard.
 
     Attributes:
+        restrictions: the restriction that is in force for each resource.
+        restriction: the strictest of `restrictions`.
+        resource_restriction: like `restriction`, but without the BUSY of a long script, because the scripts in its
+            execution may still write.
+        value_bytes_max: a write that adds data is refused if it has a larger argument; 0 for no limit.
         is_waived: this node's own shortages reject nothing (`respkv.server.limits.degradation`).
     """
 
     def __init__(self) -> None:
+        self.restrictions: dict[Resource, Restriction | None] = {"disk": None, "memory": None, "shard": None}
+        self.restriction: Restriction | None = None
+        self.resource_restriction: Restriction | None = None
+        self.value_bytes_max = 0
         self.is_waived = False
         self._recorded: dict[tuple[Resource, Level], Restriction | None] = {}
 
-    def record(self, resource: Resource, level: Level, restriction: Restriction | None) -> bool:
-        """Sets or, with None, lifts a restriction. Returns whether that changed it."""
-        is_changed = self._recorded.get((resource, level)) != restriction
-        self._recorded[resource, level] = restriction
-        return is_changed
+    def refuse(self, resource: Resource, restriction: Restriction | None, level: Level = "node") -> None:
+        """Sets which commands are rejected because of `resource`, such as a full disk; None lifts the restriction."""
+        if self._recorded.get((resource, level)) != restriction:
+            self._recorded[resource, level] = restriction
+            self._update(resource)
+
+    def waive(self, is_waived: bool) -> None:
+        """Sets whether commands are admitted although this node is short of a resource."""
+        if is_waived != self.is_waived:
+            self.is_waived = is_waived
+            self._update(*self.restrictions)
+
+    def forget_replica(self) -> None:
+        """Lifts the restrictions and the waiver that came from the local replica, which has been removed."""
+        for resource in ("disk", "files", "shard"):
+            self.refuse(resource, None)
+        self.refuse("disk", None, "majority")
+        self.refuse("memory", None, "majority")
+        self.waive(False)
+
+    def _update(self, *resources: Resource) -> None:
+        for resource in resources:
+            self.restrictions[resource] = self.in_force(resource)
+        self.restriction = strictest(self.restrictions.values())
+        self.resource_restriction = strictest(
+            (self.restrictions["disk"], self.restrictions.get("files"), self.restrictions["memory"])
+        )
 
     def is_short_of(self, resource: Resource) -> bool:
         """Whether this node itself lacks `resource`, even if the restriction is waived."""

@@ -90,7 +90,7 @@ class ChecksumJob:
 
     @property
     def _has_space(self) -> bool:
-        return self.replica.handle.restrictions["disk"] is None and not self.replica.space.lacks_space
+        return self.replica.handle.admission.restrictions["disk"] is None and not self.replica.space.lacks_space
 
     @property
     def is_urgent(self) -> bool:

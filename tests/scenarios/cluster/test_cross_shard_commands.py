@@ -108,8 +108,10 @@ def test_sorting_by_many_keys_announces_a_stall(node: Node) -> None:
 def test_a_full_disk_on_one_shard_applies_nothing_and_still_allows_deletes(node: Node) -> None:
     node.client.mset({node.b: 1, node.c: 1})
     handle = node.core.handles[2]
-    handle.refuse = lambda *_: None
-    handle.restrictions["disk"] = Restriction(errors.generic("full"), Growth.ADDS)  # known only to the shard's leader
+    handle.admission.refuse = lambda *_: None
+    handle.admission.restrictions["disk"] = Restriction(
+        errors.generic("full"), Growth.ADDS
+    )  # known only to the shard's leader
     with pytest.raises(redis.ResponseError, match="full"):
         node.client.mset({node.a: 2, node.b: 2, node.c: 2})
     with pytest.raises(redis.ResponseError, match="full"):
@@ -123,8 +125,8 @@ def test_a_full_disk_on_one_shard_applies_nothing_and_still_allows_deletes(node:
 def test_a_script_cannot_add_data_to_another_shard_that_is_out_of_memory(node: Node) -> None:
     node.client.set(node.c, 1)
     handle = node.core.handles[2]
-    handle.refuse("memory", Restriction(errors.oom(), Growth.ADDS))
-    handle.refuse = lambda *_: None
+    handle.admission.refuse("memory", Restriction(errors.oom(), Growth.ADDS))
+    handle.admission.refuse = lambda *_: None
     with pytest.raises(redis.OutOfMemoryError):
         node.client.eval(SET_ALL, 0, node.a, node.c)
     assert node.client.eval("return redis.call('DEL', unpack(ARGV))", 0, node.a, node.c) == 1
@@ -133,8 +135,8 @@ def test_a_script_cannot_add_data_to_another_shard_that_is_out_of_memory(node: N
 def test_what_redis_allows_when_out_of_memory_may_write_to_another_full_shard(node: Node) -> None:
     node.client.sadd(node.b, "member")
     handle = node.core.handles[2]
-    handle.refuse("memory", Restriction(errors.oom(), Growth.ADDS))
-    handle.refuse = lambda *_: None
+    handle.admission.refuse("memory", Restriction(errors.oom(), Growth.ADDS))
+    handle.admission.refuse = lambda *_: None
     assert node.client.smove(node.b, node.c, "member")
     script = "#!lua flags=allow-oom\nreturn redis.call('SADD', ARGV[1], 'other')"
     assert node.client.eval(script, 0, node.c) == 1

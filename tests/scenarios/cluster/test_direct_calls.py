@@ -159,7 +159,7 @@ def test_a_full_disk_refuses_a_direct_call_and_applies_nothing(gathered: Sim) ->
     sim.call("a", f"SET {old} 1")
     for name in "abc":
         degrade(sim[name])
-    sim.run_until(lambda: sim.handle("a", 1).restrictions["disk"], "the disk is nearly full")
+    sim.run_until(lambda: sim.handle("a", 1).admission.restrictions["disk"], "the disk is nearly full")
     script = "redis.call('DEL', ARGV[1]) redis.call('GET', ARGV[1]) return redis.pcall('SET', ARGV[2], 1)"
     assert "MISCONF" in str(sim.send("a", ["EVAL", script, 0, old, new]).reply())
     assert sim.call("a", f"MGET {old} {new}") == [b"1", None]

@@ -181,7 +181,7 @@ def test_a_cache_at_its_limit_accepts_writes_on_the_leader_of_a_new_shard() -> N
         sim.act("b", lambda: evictor.configure(replace(node.config, max_data_bytes=1000)))
         sim.run(0.001)
         assert evictor.exceeded_s[1] > 0
-        assert (evictor.is_full, node.handles[0].restriction) == (False, None)
+        assert (evictor.is_full, node.handles[0].admission.restriction) == (False, None)
 
 
 @pytest.mark.slow

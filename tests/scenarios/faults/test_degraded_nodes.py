@@ -23,7 +23,9 @@ def run_short(sim: Sim, name: str, resource: str, *, is_short: bool = True) -> N
     if resource == "disk":
         (degrade if is_short else free_disk)(node)
     elif resource == "files":
-        node.core.handles[0].refuse("files", Restriction(errors.misconf("files"), Growth.ADDS) if is_short else None)
+        node.core.handles[0].admission.refuse(
+            "files", Restriction(errors.misconf("files"), Growth.ADDS) if is_short else None
+        )
     else:
         policy = "volatile-lru" if resource == "no victims" else "noeviction"
         assert sim.call(name, f"CONFIG SET maxmemory {100 * is_short} maxmemory-policy {policy}") == b"OK"

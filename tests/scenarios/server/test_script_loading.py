@@ -150,7 +150,7 @@ def test_a_load_is_repeated_if_the_leader_refuses_its_batch_for_lack_of_space():
         for _ in range(40):
             sim.send("a", f"SET {other} 1")
         sim.run(0.02)
-        sim.act("b", lambda: sim.handle("b", 1).refuse("files", restriction_for(90, 100), "majority"))
+        sim.act("b", lambda: sim.handle("b", 1).admission.refuse("files", restriction_for(90, 100), "majority"))
         forwards.release()
         assert client.reply() == 0
         sim.run(RETRY_S + 0.2)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.admission import Admission
 from tests.sim.mutations.planting import Replace, mutation
 
 
 @mutation("a degraded follower rejects the writes of its clients")
 def restrictions_never_waived(replace: Replace) -> None:
-    replace(ShardHandle, "waive", lambda _self, _is_waived: None)
+    replace(Admission, "waive", lambda _self, _is_waived: None)

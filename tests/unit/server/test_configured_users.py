@@ -88,7 +88,7 @@ def test_a_reset_without_credentials_opens_only_a_loopback_node(tmp_path: Path) 
 
 def test_a_failed_reset_is_reported(tmp_path: Path) -> None:
     shard = Shard()
-    shard.restriction = Restriction(RespError("MISCONF no room"), Growth.FEW_BYTES)
+    shard.admission.restriction = Restriction(RespError("MISCONF no room"), Growth.FEW_BYTES)
     assert reset(tmp_path, shard, requirepass="x")[0] == Result(error="MISCONF no room")
 
 

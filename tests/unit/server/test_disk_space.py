@@ -28,6 +28,7 @@ class Shard:
     """A fake shard handle that records the admission limits it is given."""
 
     def __init__(self) -> None:
+        self.admission = self
         self.restrictions: list[Any] = []
         self.machine: Any = MagicMock()
         self.group = MagicMock()
@@ -182,10 +183,10 @@ def test_engines_reclaim_space_one_at_a_time_while_space_is_low(tmp_path: Path) 
 
 
 def test_a_failed_free_space_query_changes_nothing_and_is_logged_once(tmp_path: Path) -> None:
-    handle: Any = SimpleNamespace(restriction="unchanged")
+    handle: Any = SimpleNamespace(admission=SimpleNamespace(restriction="unchanged"))
     headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path / "moved")), Disk(), [handle])
     with capture_logs() as logs:
         for _ in range(3):
             headroom.poll()
-    assert handle.restriction == "unchanged"
+    assert handle.admission.restriction == "unchanged"
     assert [each["event"] for each in logs] == ["disk_usage_unknown"]

@@ -34,6 +34,7 @@ from respkv.server.metrics.timekeeper import TIMED_ALONE_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.server import drop_connection
 from respkv.shard.overload.budget import Budget
+from respkv.shard.pipeline.admission import Admission
 from respkv.shard.pipeline.batcher import Batcher
 from respkv.shard.pipeline.callers import Caller
 from respkv.storage.cache import ReadCache
@@ -69,8 +70,7 @@ class Shard(Batcher):
         self.tunables = DEFAULT_TUNABLES
         self.command_counts = [0, 0]
         self.lease = SimpleNamespace(lease_until=float("inf"))
-        self.restriction: Any = None
-        self.value_bytes_max = 0
+        self.admission = Admission()
         self.leads = self.serves_reads = True
         self.cache = ReadCache(10_000)
         self.get_cached = self.cache.get_cached
@@ -482,7 +482,9 @@ def test_a_misrouted_or_refused_write_leaves_the_batched_route(world: World) -> 
     world.runner.run_arrived()
     assert world.ran == [(clustered, [b"SET", b"a", b"v"])]
     assert world.shard(b"a")._keys == [b"a"]
-    world.shard(b"a").restriction = SimpleNamespace(least=Growth.ADDS, error=errors.misconf("the disk is full"))
+    world.shard(b"a").admission.restriction = SimpleNamespace(
+        least=Growth.ADDS, error=errors.misconf("the disk is full")
+    )
     standalone.reply_queue.clear()
     standalone.data_received(put(b"a"))
     world.runner.run_arrived()
@@ -492,7 +494,7 @@ def test_a_misrouted_or_refused_write_leaves_the_batched_route(world: World) -> 
 @pytest.mark.parametrize("pipeline", [[], [[b"DEL", b"a"]], [[b"GET", b"a"]]])
 def test_the_batched_route_takes_a_write_that_admission_control_allows(world: World, pipeline: list[Any]) -> None:
     client, shard = world.client(), world.shard(b"a")
-    shard.restriction = SimpleNamespace(least=Growth.ADDS, error=errors.misconf("the disk is full"))
+    shard.admission.restriction = SimpleNamespace(least=Growth.ADDS, error=errors.misconf("the disk is full"))
     if pipeline:
         assert run(world, client, [b"DEL", b"a"], *pipeline) == []
     else:

@@ -80,7 +80,7 @@ async def test_a_change_that_loses_a_race_is_retried_on_the_newer_record(tmp_pat
 @on_virtual_time
 async def test_users_can_be_changed_as_long_as_keys_can_be_deleted(tmp_path: Path, least: Growth) -> None:
     shard, error = Shard(), RespError("MISCONF no room")
-    shard.restriction = Restriction(error, least)
+    shard.admission.restriction = Restriction(error, least)
     node = Node(tmp_path, shard)
     answers = node.add_user(b"bob")
     await run_loop()

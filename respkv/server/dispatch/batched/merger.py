@@ -275,7 +275,10 @@ class Merger:
         Each of its calls would be a round trip to another node, or it would be refused for what only shard 0 lacks.
         """
         coordinator = self._router.handles[COORDINATOR_SHARD]
-        return _leader_of(handle) != _leader_of(coordinator) or handle.restriction != coordinator.restriction
+        return (
+            _leader_of(handle) != _leader_of(coordinator)
+            or handle.admission.restriction != coordinator.admission.restriction
+        )
 
     # -- which are worth it
 

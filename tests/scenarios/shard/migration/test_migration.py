@@ -254,11 +254,11 @@ def test_the_target_gets_the_scripts_and_libraries_that_it_lacks(sim):
 def test_a_full_target_stops_the_copy_until_it_has_room(sim, error):
     sim("SET {g}k v")
     target = sim.handle("a", 2)
-    target.resource_restriction = Restriction(error, Growth.ADDS)  # before any report shows the shortage
+    target.admission.resource_restriction = Restriction(error, Growth.ADDS)  # before any report shows the shortage
     sim.begin("g")
     assert sim.run_until(lambda: sim.problem) == f"the target shard has no room: {error.text}"
     assert (sim.is_staged, len(sim.machine(2).engine)) == (False, 0)
-    target.resource_restriction = None
+    target.admission.resource_restriction = None
     sim.wait_until_staged()
 
 
@@ -339,7 +339,7 @@ def test_a_handover_waits_for_the_pages_that_a_scan_has_yet_to_find():
 
 def test_the_handover_includes_a_part_that_the_target_has_not_written(sim):
     sim.stage("g")
-    sim.handle("a", 2).resource_restriction = Restriction(errors.oom(), Growth.ADDS)
+    sim.handle("a", 2).admission.resource_restriction = Restriction(errors.oom(), Growth.ADDS)
     sim("SET {g}k v")
     sim.run_until(lambda: sim.problem)
     assert sim.try_handover() is None
