@@ -83,10 +83,10 @@ def encode(reply: Reply, protocol: int, short: bool = False) -> bytes:
     value: Any = reply
     kind = type(value)
     if kind is bytes:
-        length = len(value)
-        return b"%b%b\r\n" % (BULK_HEADERS[length] if length < 4096 else b"$%d\r\n" % length, value)
+        length = len(value)  # adding is faster than formatting, but copies the value twice
+        return BULK_HEADERS[length] + value + CRLF if length < 4096 else b"$%d\r\n%b\r\n" % (length, value)
     if kind is Simple:
-        return OK if value is OK_STATUS else b"+%b\r\n" % (value.text,)
+        return OK if value is OK_STATUS else b"+" + value.text + CRLF
     if kind is int:
         return INTEGERS[value] if 0 <= value < 1024 else b":%d\r\n" % value
     if value is None:

@@ -6,6 +6,7 @@ A duration in nanoseconds is bucketed by its four most significant bits, so a pe
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final
@@ -33,7 +34,7 @@ class LatencyHistogram:
     """A histogram of durations with logarithmic buckets."""
 
     def __init__(self) -> None:
-        self._counts: dict[int, int] = {}
+        self._counts: defaultdict[int, int] = defaultdict(int)
         self._added = self._corrected = 0
 
     @property
@@ -41,14 +42,12 @@ class LatencyHistogram:
         return max(self._added, self._corrected)
 
     def add(self, seconds: float, times: int = 1) -> None:
-        bucket = _bucket(int(seconds * 1e9))
-        self._counts[bucket] = self._counts.get(bucket, 0) + times
+        self._counts[_bucket(int(seconds * 1e9))] += times
         self._added += times
 
     def correct(self, seconds: float) -> None:
         """Records `seconds` in place of the shortest duration, which may be added before or after this call."""
-        bucket = _bucket(int(seconds * 1e9))
-        self._counts[bucket] = self._counts.get(bucket, 0) + 1
+        self._counts[_bucket(int(seconds * 1e9))] += 1
         self._corrected += 1
 
     def _ordered(self) -> list[tuple[int, int]]:
