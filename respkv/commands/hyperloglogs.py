@@ -85,12 +85,12 @@ def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_notes="RW because the computed estimate is cached in the value",
 )
 def pfcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    keys = checked(list(dict.fromkeys(args[1:])), db.suspender.check)
-    values = [value for key in keys if (value := _value(db, key)) is not None]
     try:
-        if len(args) > 2:
-            return hyperloglog.estimate(values) if values else 0
-        return _count(db, args[1], values[0]) if values else 0
+        if len(args) == 2:
+            return _count(db, args[1], value) if (value := _value(db, args[1])) else 0
+        keys = checked(list(dict.fromkeys(args[1:])), db.suspender.check)
+        values = [value for key in keys if (value := _value(db, key)) is not None]
+        return hyperloglog.estimate(values) if values else 0
     except Corrupted:
         raise errors.corrupted_hyperloglog() from None
 

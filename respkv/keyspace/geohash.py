@@ -203,13 +203,14 @@ def point_at(column: int, row: int) -> Degrees:
     )
 
 
-def points_of(scores: Iterable[float]) -> list[Degrees]:
-    """Returns the centre of the cell that each score encodes. Every score decodes to some point."""
-    return list(map(point_at, *cells_of([0 if isinf(score) else int(score) & _WORD for score in scores])))
+def degrees_of(score: float) -> Degrees:
+    """Returns the centre of the cell that `score` encodes. Every score decodes to some point."""
+    data = (0 if isinf(score) else int(score) & _WORD).to_bytes(8)
+    return point_at(int(data.translate(_COLUMN_DIGITS), 16), int(data.translate(_ROW_DIGITS), 16))
 
 
 def point_of(score: float) -> Point:
-    return Point(*points_of((score,))[0])
+    return Point(*degrees_of(score))
 
 
 def text_of(point: Degrees) -> str:

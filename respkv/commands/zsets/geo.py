@@ -127,9 +127,9 @@ def geoadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
 def _points(db: Db, key: bytes, members: Sequence[bytes]) -> list[Degrees | None]:
     """Returns the position of each member, or None if it is missing."""
     value = db.collection(SortedSetValue, key)
-    scores = [None] * len(members) if value is None else list(map(value.get, members))
-    points = geohash.points_of([score or 0.0 for score in scores])
-    return [None if score is None else point for score, point in zip(scores, points, strict=True)]
+    if value is None:
+        return [None] * len(members)
+    return [None if score is None else geohash.degrees_of(score) for score in map(value.get, members)]
 
 
 @_geo_read(

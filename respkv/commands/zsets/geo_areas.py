@@ -59,14 +59,25 @@ class Area:
         """Yields the matches among the members with the ranks `spans`, loading them in batches."""
         west, south, east, north = self._window
         center, distance_of, point_at = (self._center[0], self._center[1]), self._shape.distance, geohash.point_at
+        for members, scores in self._batches(spans):
+            for member, score, column, row in zip(members, scores, *geohash.cells_of(scores), strict=True):
+                if west <= column <= east and south <= row <= north:
+                    point = point_at(column, row)
+                    if (distance := distance_of(center, point)) is not None:
+                        yield distance, member, score, point
+
+    def _batches(self, spans: Iterable[range]) -> Iterator[tuple[list[bytes], list[float]]]:
+        """Yields the members and scores with the ranks `spans`. Short spans share a batch, which is decoded at once."""
+        members, scores = list[bytes](), list[float]()
         for span in spans:
             for at in span[::_BATCH_MEMBERS]:
-                members, scores = self._value.columns(at, min(at + _BATCH_MEMBERS, span.stop))
-                for member, score, column, row in zip(members, scores, *geohash.cells_of(scores), strict=True):
-                    if west <= column <= east and south <= row <= north:
-                        point = point_at(column, row)
-                        if (distance := distance_of(center, point)) is not None:
-                            yield distance, member, score, point
+                more_members, more_scores = self._value.columns(at, min(at + _BATCH_MEMBERS, span.stop))
+                members += more_members
+                scores += more_scores
+                if len(members) >= _FEW_MEMBERS:
+                    yield members, scores
+                    members, scores = [], []
+        yield members, scores
 
     def _few_nearest(self, count: int) -> list[range] | None:
         """Returns a few ranks that include the `count` nearest members, if those are as near as in a populated area.
