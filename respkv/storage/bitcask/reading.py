@@ -153,7 +153,6 @@ class BitcaskReader(RecordReader):
             raise self._marked(key)
         return make_record((data[0], expire_ms, value)) if expire_ms or data[0] != STRING else value
 
-    @fetching
     def type_of(self, key: bytes) -> int:
         """Returns the record type of `key`, expired or not; 0 if it is absent.
 
@@ -164,9 +163,19 @@ class BitcaskReader(RecordReader):
             return 0
         if self._cached(key) is not None:
             return STRING
-        if entry & SIZE_MASK < SIZE_MASK and (code := self._read_short(entry, key)[0]) != MARKER:
-            return code
-        return self._measure_at(chain.oldest(entry), key)[0]
+        try:  # `fetching` would add a call for each key of SCAN TYPE
+            if entry & SIZE_MASK < SIZE_MASK and (code := self._read_short(entry, key)[0]) != MARKER:
+                return code
+            return self._base_type(key)
+        except NotCached:
+            pass
+        self._wait(key)
+        return self.type_of(key)
+
+    @fetching
+    def _base_type(self, key: bytes) -> int:
+        entry = self.buckets[self.bucket_of(key)].get(key)
+        return 0 if entry is None else self._measure_at(chain.oldest(entry), key)[0]
 
     @fetching
     def get(self, key: bytes, bucket: int | None = None) -> Record | None:
