@@ -418,7 +418,8 @@ def peak_resident_bytes() -> int:
 def resident_bytes() -> tuple[int, int]:
     """The resident set size of this process, and the file-backed part of it. Without /proc: the peak size and zero."""
     try:
-        words = (PROC / "self/statm").read_text(encoding="ascii").split()
+        with open(f"{PROC}/self/statm", "rb", buffering=0) as file:  # each INFO reads it, and `Path` is slow
+            words = file.read().split()
     except OSError:
         return peak_resident_bytes(), 0
     page_bytes = resource.getpagesize()
