@@ -132,7 +132,7 @@ def _sleep(call: Call) -> Reply:
 def _set_active_expire(call: Call, replicas: LocalReplicas) -> Reply:
     active = call.args[2] != b"0"
     for replica in replicas:
-        replica.handle.expires_actively = active
+        replica.handle.expiry.is_enabled = active
     return OK
 
 

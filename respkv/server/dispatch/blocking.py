@@ -92,7 +92,7 @@ class ShardWait:
         on_queued: Callable[[int], None] | None = None,
         trailing: Sequence[list[bytes]] = (),
     ) -> None:
-        handle.command_counts[connection.session.cluster_view] += 1
+        handle.traffic.local[connection.session.cluster_view] += 1
         self._blocked = blocked = handle.blocked
         self._waiter = blocked.block(
             connection,

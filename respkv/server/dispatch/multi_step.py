@@ -171,7 +171,7 @@ class MultiStepCall(Call, kw_only=True):
     def operation(self, shard: int, args: list[bytes]) -> tuple[Entrance, list[bytes]]:
         """Counts a command of the client for a shard, and returns the operation that executes it."""
         handle, session = self.router.handles[shard], self.session
-        handle.command_counts[session.cluster_view] += 1
+        handle.traffic.local[session.cluster_view] += 1
         return entrance(self, handle, needs_log=self.spec.is_write), for_shard(session, args)
 
     def metered(self) -> Keep:

@@ -82,7 +82,7 @@ def _replica_fields(replica: Replica) -> Fields:
         "lost_keys": len(replica.repair.keys.lost),
         "prepared": int(locks.are_held),
         "prepared_ms": int(locks.held_s * 1000),
-        "commands": replica.handle.commands_received,
+        "commands": replica.handle.traffic.total,
         "rejects": "+".join(rejecting_resources(replica)),
         "time_ahead_ms": replica.machine.time.ahead_ms(),
     }
@@ -162,8 +162,8 @@ def _busy_shards(sources: MetricSources) -> list[int]:
     return [
         handle.shard
         for handle in handles
-        if handle.round_load.coordinator == sources.node
-        and handle.round_load.waiting_share(round_trip_s, handle.clock.now())
+        if handle.traffic.rounds.coordinator == sources.node
+        and handle.traffic.rounds.waiting_share(round_trip_s, handle.clock.now())
     ]
 
 

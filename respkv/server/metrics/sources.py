@@ -99,6 +99,6 @@ class MetricSources:
         self.fetch_pool.blocking_reads = 0
         self.clients.reply_memory.evicted = self.channels.disconnected = 0
         for handle in self.handles:
-            handle.expired = handle.expiry_limit_hits = 0
+            handle.expiry.removed = handle.expiry.limit_hits = 0
         for replica in self.replicas:
             replica.machine.lookups.hits = replica.machine.lookups.misses = 0

@@ -77,7 +77,7 @@ class Dropper:
                 machine = self._handle.state.writer
                 assert machine is not None
                 self._requests = _requests(due[0], machine.db.slot_record, machine.indexes, self._throttle)
-                if self._handle.load.is_busy:
+                if self._handle.traffic.node_load.is_busy:
                     self._throttle.rest(_FIRST_REST_S)
         if self._requests is not None and not self._is_in_flight:
             self._send_next(self._requests)

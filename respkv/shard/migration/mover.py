@@ -78,7 +78,7 @@ class Mover:
         self._handle_of = handle_of
         self._wake = wake
         self._announce_stall = announce_stall
-        self._throttle = Throttle(handle.load, self._on_rested, _BUSY_SHARE, _BUSY_SIZE_DIVISOR)
+        self._throttle = Throttle(handle.traffic.node_load, self._on_rested, _BUSY_SHARE, _BUSY_SIZE_DIVISOR)
         self._has_rested = False
         self._dropper = Dropper(handle, self._throttle)
         self._sender: Sender | None = None

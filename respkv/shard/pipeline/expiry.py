@@ -15,6 +15,7 @@ from respkv.raft.timing import NEVER
 from respkv.reply import Reply
 from respkv.shard.pipeline.background import Load, Throttle
 from respkv.shard.pipeline.callers import Entrance, submit
+from respkv.shard.pipeline.time_recorder import TimeRecorder
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.state.machine import Machine
 
@@ -28,36 +29,39 @@ _AFTER_TICK_S: Final = 0.25  # requests end when the ticks do
 class ActiveExpiry:
     """Removes the expired keys of one shard.
 
-    `leading` returns the state machine while this node should do so. `on_removed` gets the number of keys that a
-    request has removed, and whether it was full.
+    `leading` returns the state machine while this node leads the shard.
+
+    Attributes:
+        is_enabled: false after `DEBUG SET-ACTIVE-EXPIRE 0`.
+        removed: the number of keys that were removed.
+        limit_hits: how often more keys had expired than one request removes.
     """
 
-    def __init__(
-        self,
-        load: Load,
-        write: Entrance,
-        leading: Callable[[], Machine | None],
-        on_removed: Callable[[int, bool], None],
-    ) -> None:
+    def __init__(self, load: Load, write: Entrance, leading: Callable[[], Machine | None]) -> None:
+        self.is_enabled = True
+        self.removed = 0
+        self.limit_hits = 0
         self._now = load.now
         self._throttle = Throttle(load, self._send)
+        self._time_recorder = TimeRecorder(write, leading)
         self._write = write
         self._leading = leading
-        self._on_removed = on_removed
         self._until = NEVER
         self._is_in_flight = self._has_failed = False
         self._expiring_left: int | None = None  # the keys with an expiry after the last request, if that was full
 
     def tick(self) -> None:
+        """Proposes the removal of expired keys, and records the time by which they expire, if this node leads."""
         self._until = self._now() + _AFTER_TICK_S
         self._send()
+        self._time_recorder.tick()
 
     def pause(self) -> None:
         """Sends no further request until the next tick."""
         self._until = NEVER
 
     def _send(self) -> None:
-        machine = self._leading()
+        machine = self._leading() if self.is_enabled else None
         if machine is None or self._is_in_flight or self._throttle.is_resting or self._now() > self._until:
             return
         self._throttle.begin_request()
@@ -78,8 +82,9 @@ class ActiveExpiry:
         if not isinstance(removed, int):  # the keys are still expired, so the next tick proposes them again
             self._has_failed = True
             return
-        self._on_removed(removed, was_full)
+        self.removed += removed
         if was_full:
+            self.limit_hits += 1
             if not is_urgent:
                 self._throttle.end_request()
             self._throttle.rest(0)  # the entry may not be applied until the end of this loop iteration

@@ -25,16 +25,16 @@ def counts_of(sim: Sim, bursts: list[list[str]], *, cluster_view: bool = False) 
     """Sends each burst as one pipeline, and returns the command count of each shard."""
     handles = sim["a"].core.handles
     for handle in handles:
-        handle.take_command_counts()
-    before = [handle.commands_received for handle in handles]
+        handle.traffic.take()
+    before = [handle.traffic.total for handle in handles]
     with sim.connect("a", cluster_view=cluster_view) as wire:
         for burst in bursts:
             wire.send(*burst)
             for command in burst:
                 assert not isinstance(wire.reply(), Exception), command
-    assert all(handle.command_counts[not cluster_view] == 0 for handle in handles)
-    counts = [handle.take_command_counts().total() for handle in handles]
-    assert [handle.commands_received - earlier for handle, earlier in zip(handles, before, strict=True)] == counts
+    assert all(handle.traffic.local[not cluster_view] == 0 for handle in handles)
+    counts = [handle.traffic.take().total() for handle in handles]
+    assert [handle.traffic.total - earlier for handle, earlier in zip(handles, before, strict=True)] == counts
     return counts
 
 

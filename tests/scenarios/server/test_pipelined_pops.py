@@ -166,7 +166,7 @@ def test_stream_reads_trail_each_other(through):
     reads = [f"XREAD COUNT 1 BLOCK 100 STREAMS jobs {after}" for after in (0, 1, "$", 2)]
     with Sim(nodes=4) as sim, sim.connect(through) as client:
         client.pipeline(*STREAM)
-        singly, counts = [client(read) for read in reads], sim.handle(through).command_counts
+        singly, counts = [client(read) for read in reads], sim.handle(through).traffic.local
         before = sum(counts)
         assert (client.pipeline(*reads), sum(counts) - before) == (singly, 3)
 

@@ -40,7 +40,7 @@ def joined(found: Any) -> list[bytes]:
 
 
 def commands_by_shard(sim: Sim, shards: int) -> list[int]:
-    return [sum(sim.handle("a", shard).command_counts) for shard in range(shards)]
+    return [sum(sim.handle("a", shard).traffic.local) for shard in range(shards)]
 
 
 @pytest.mark.parametrize("database", [0, 1])

@@ -33,26 +33,26 @@ def load_other_shard(sim):
 def test_an_idle_node_removes_a_backlog_without_waiting_for_ticks(sim):
     write(sim, BACKLOG)
     handle = sim.handle("a")
-    sim.run_until(lambda: handle.expired)
+    sim.run_until(lambda: handle.expiry.removed)
     sim.run(0.03)
-    assert (handle.expired, handle.expiry_limit_hits) == (BACKLOG, 3)
+    assert (handle.expiry.removed, handle.expiry.limit_hits) == (BACKLOG, 3)
 
 
 def test_a_client_pause_stops_the_removal_of_a_backlog(sim):
     write(sim, BACKLOG)
     sim.slow_disk("a", 0.02)
-    sim.run_until(lambda: sim.handle("a").expired)
+    sim.run_until(lambda: sim.handle("a").expiry.removed)
     sim.call("a", "CLIENT PAUSE 1000 WRITE")
     sim.run(0.9)
-    assert sim.handle("a").expired <= 2 * REQUEST_KEYS
-    sim.run_until(lambda: sim.handle("a").expired == BACKLOG)
+    assert sim.handle("a").expiry.removed <= 2 * REQUEST_KEYS
+    sim.run_until(lambda: sim.handle("a").expiry.removed == BACKLOG)
 
 
 def test_a_busy_node_removes_it_in_small_requests(sim):
     load_other_shard(sim)
     write(sim, BACKLOG)
     sim.run(0.3)
-    assert (sim.handle("a").expired, sim.handle("a").expiry_limit_hits) == (BACKLOG, 12)
+    assert (sim.handle("a").expiry.removed, sim.handle("a").expiry.limit_hits) == (BACKLOG, 12)
 
 
 def test_expiry_keeps_up_with_writes_on_a_busy_node(sim):

@@ -146,15 +146,15 @@ def test_a_leader_counts_commands_by_the_node_that_they_came_through(sim):
     sim.transfer(0, "b")
     sim.wait_caught_up()
     leader = sim.handle("b")
-    leader.take_command_counts()
+    leader.traffic.take()
     with sim.connect("b", cluster_view=True) as cluster_client:  # it counts for the preferred replica
         assert [cluster_client("STRLEN log") for _ in range(3)] == [0] * 3
     clients = [put(sim, "c", **MIXED), append(sim, "c", "12"), append(sim, "b", "3456")]
     clients.append(sim.send("a", "GET x", "GET y"))
     for client in clients:
         client.outcomes()
-    assert leader.take_command_counts() == {"a": 3 + 2, "b": 4, "c": len(MIXED) + 2}
-    assert leader.take_command_counts().total() == 0
+    assert leader.traffic.take() == {"a": 3 + 2, "b": 4, "c": len(MIXED) + 2}
+    assert leader.traffic.take().total() == 0
 
 
 # -- forwarded reads

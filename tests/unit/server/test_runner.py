@@ -68,7 +68,7 @@ class Shard(Batcher):
         self.budget = Budget(stopped_clock())
         self.state = SimpleNamespace(fetcher=Fetcher())
         self.tunables = DEFAULT_TUNABLES
-        self.command_counts = [0, 0]
+        self.traffic = SimpleNamespace(local=[0, 0])
         self.lease = SimpleNamespace(lease_until=float("inf"))
         self.admission = Admission()
         self.leads = self.serves_reads = True
@@ -330,7 +330,7 @@ def test_a_get_that_is_declined_is_not_counted(world: World) -> None:
     client.data_received(get(b"a"))
     world.runner.run_arrived()
     assert world.ran == [(client, [b"GET", b"a"])]
-    assert (world.stats.hits, world.stats.batched[COMMANDS[b"GET"]], shard.command_counts) == (0, 0, [0, 0])
+    assert (world.stats.hits, world.stats.batched[COMMANDS[b"GET"]], shard.traffic.local) == (0, 0, [0, 0])
 
 
 def test_a_burst_of_gets_ends_at_the_limit_on_reply_bytes(world: World) -> None:
@@ -608,7 +608,7 @@ def test_a_pipeline_of_sets_is_submitted_as_columns(world: World) -> None:
     for shard in world.handles:
         assert shard._keys == [key for key in keys if world.shard(key) is shard]
         assert shard._values == [b"of " + key for key in shard._keys]
-        assert shard.command_counts == [len(shard._keys), 0]
+        assert shard.traffic.local == [len(shard._keys), 0]
     batches = [shard.seal() for shard in world.handles]
     batches[0].applied([])
     assert client.replies() == b""
