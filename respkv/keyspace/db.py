@@ -319,7 +319,7 @@ class Database:
         return self._db.expire_at_ms(self._prefix + key)
 
     def check_expiry_applied(self, keys: Iterable[bytes]) -> None:
-        self._db.check_expiry_applied(map(self._prefix.__add__, keys))
+        self._db.check_expiry_applied([self._prefix + key for key in keys])
 
     def note_uses(self, keys: Iterable[bytes]) -> None:
         self._db.note_uses([self._prefix + key for key in keys])
