@@ -78,7 +78,7 @@ def _is_dirty(router: SlotRouter, connection: Connection) -> bool:
     for key, each in connection.session.watched.items():
         by_shard.setdefault(router.handle_of(client_key(key)[1]), []).append(each)
     for handle, watched in by_shard.items():
-        machine = handle.machine
+        machine = handle.state.reader
         if machine is not None and not machine.are_unchanged_since_watch(watched, check_versions=handle.leads):
             return True
     return False

@@ -68,7 +68,7 @@ def _local_keys(call: Call, router: SlotRouter, slot: int) -> Keys | None:
     If it lacks the data of such a shard, it redirects the client.
     """
     handle = router.handle_of_slot[slot]
-    machine = handle.machine
+    machine = handle.state.reader
     if call.session.cluster_view:
         if handle.shard not in router.listed_shards():
             return None
@@ -161,8 +161,8 @@ def _counts(call: Call, router: SlotRouter) -> dict[int, int]:
     """Returns the number of keys in each slot for which this node is the master."""
     found = {}
     for handle in router.owning_handles:
-        if handle.machine is not None and router.owner(router.topology.shards[handle.shard]) == router.node:
-            counts = _keys(call, handle.machine).by_slot()
+        if handle.state.reader is not None and router.owner(router.topology.shards[handle.shard]) == router.node:
+            counts = _keys(call, handle.state.reader).by_slot()
             for first, last in router.topology.ranges(handle.shard):
                 found.update({slot: counts[slot] for slot in range(first, last + 1)})
     return dict(sorted(found.items()))

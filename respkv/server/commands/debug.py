@@ -271,7 +271,7 @@ def _locate_keys(call: Call, router: SlotRouter, keys: list[bytes]) -> list[tupl
     check_keys(keys)
     found = []
     for key in keys:
-        machine = router.handle_of(key).machine
+        machine = router.handle_of(key).state.reader
         if machine is None:
             raise RespError(f"ERR this node holds no replica of the shard of this key (slot {slot_of(key)})")
         machine.update_read_time()

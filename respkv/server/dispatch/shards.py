@@ -92,7 +92,7 @@ def read_local(
     example because a key has expired since the timestamp of the last log entry. Raises RespError for the command's own
     error, and ColdRead.
     """
-    machine = handle.machine
+    machine = handle.state.reader
     if machine is None or handle.lease.lease_until <= (NEVER if is_held else now):
         return NOT_LOCAL
     try:
@@ -134,7 +134,7 @@ def read_together(
     replies: list[Reply] = []
     counted: dict[LookupCounts, tuple[int, int]] = {}
     for handle, spec, args in reads:
-        machine = handle.machine
+        machine = handle.state.reader
         if machine is None or handle.lease.lease_until <= (NEVER if is_held else now):
             break
         counted.setdefault(machine.lookups, (machine.lookups.hits, machine.lookups.misses))

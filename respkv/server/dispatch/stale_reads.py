@@ -103,10 +103,10 @@ def _read(call: MultiStepCall, key: bytes, fetch: Fetch | None) -> Steps[Reply]:
             yield partial(_wait_unless_hung, fetch)
             yield from call.begin()
             handle = call.router.handle_of(key)
-        if handle.machine is None or not serves_stale_reads(handle) or not (fetch is None or fetch.is_done):
+        if handle.state.reader is None or not serves_stale_reads(handle) or not (fetch is None or fetch.is_done):
             break
         try:
-            return handle.machine.read(for_shard(call.session, call.args), stale=True)
+            return handle.state.reader.read(for_shard(call.session, call.args), stale=True)
         except ColdRead as cold:
             fetch = cold.fetch
         except (ReadNeedsLog, Damaged):

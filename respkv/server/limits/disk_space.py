@@ -119,7 +119,9 @@ class DiskSpaceMonitor:
         self._limit_spools(surplus_from_bytes, must_yield=is_full or free < surplus_from_bytes)
         free = 0 if is_journal_full else free + self._disk.expendable_bytes
         engines: list[Maintenance] = [
-            handle.machine.engine for handle in self._handles if handle.machine is not None and _is_writable(handle)
+            handle.state.reader.engine
+            for handle in self._handles
+            if handle.state.reader is not None and _is_writable(handle)
         ]
         for engine in engines:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
@@ -132,7 +134,7 @@ class DiskSpaceMonitor:
             self.is_low = restriction is not None
             log.warning("disk_nearly_full" if restriction else "disk_has_room_again", free_bytes=free)
         for handle in self._handles:
-            handle.admission.refuse("disk", None if handle.machine is None else restriction)
+            handle.admission.refuse("disk", None if handle.state.reader is None else restriction)
         if restriction is not None and engines and not any(engine.reclaiming for engine in engines):
             self._reclaimed += 1
             engines[self._reclaimed % len(engines)].reclaim()

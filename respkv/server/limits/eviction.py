@@ -243,7 +243,7 @@ class Evictor(Service):
                 kind = kind or (Recency if group.leader else None)
             if (None if usage is None else type(usage)) is not kind:
                 usage = None if kind is None else kind()
-                replica.handle.track_usage(usage)
+                replica.handle.state.track_usage(usage)
             if usage is not None:
                 usage.advance(replica.machine.time.now_ms())
                 usage.compact(len(replica.engine))

@@ -148,7 +148,7 @@ class StandbyGuard(Service):
     # -- the cache
 
     def tick(self) -> None:
-        if (machine := self._router.handle_of(POSITION_KEY).machine) is not None:
+        if (machine := self._router.handle_of(POSITION_KEY).state.reader) is not None:
             with suppress(StorageError):  # another replica notices the change
                 if (version := machine.engine.record_version(POSITION_KEY)) != self._version:
                     self._version, self._read_at = version, 0.0

@@ -147,7 +147,7 @@ def test_what_redis_allows_when_out_of_memory_may_write_to_another_full_shard(no
 
 def _set_policy(node: Node, policy: str) -> None:
     node.client.config_set("maxmemory", "1gb", "maxmemory-policy", policy, "lfu-log-factor", 0, "lfu-decay-time", 0)
-    node.sim.run_until(lambda: all(handle.machine.db.usage is not None for handle in node.core.handles))
+    node.sim.run_until(lambda: all(handle.state.reader.db.usage is not None for handle in node.core.handles))
 
 
 def test_lfu_counts_the_keys_of_every_shard(node: Node) -> None:
@@ -165,7 +165,7 @@ def test_lru_records_a_read_on_every_shard(node: Node) -> None:
     node.client.pipeline().sadd(node.a, 1).sadd(node.b, 1).sadd(node.c, 1).execute()
     node.wait_settled()
     _set_policy(node, "allkeys-lru")
-    usages = [handle.machine.db.usage for handle in node.core.handles]
+    usages = [handle.state.reader.db.usage for handle in node.core.handles]
     node.sim.run_until(lambda: all(usage.now_ms for usage in usages))
     node.client.sinter(node.b, node.c, node.a)
     node.wait_settled()

@@ -207,7 +207,7 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(sim: Sim)
     sim.act("a", lambda: handle.batcher.set_all(caller, [0], [[b"SET", b"key", b"value"]]))
     run_iteration(sim)
     assert events == ["sent", "synced", "answered", "sent", "applied", "sent"]
-    assert sim.act("a", lambda: handle.get_plain(bucket_of(b"key"), b"key")) == b"value"
+    assert sim.act("a", lambda: handle.state.get_plain(bucket_of(b"key"), b"key")) == b"value"
     assert handle.group.lease_until > sim["a"].clock()  # the lease is valid after the apply
 
 

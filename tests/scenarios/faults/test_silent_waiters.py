@@ -26,7 +26,7 @@ CONSUMERS = [
 
 def block(sim: Sim, name: str, command: str = "BLPOP jobs 0"):
     worker = sim.send(name, command)
-    sim.run_until(lambda: name in sim.handle(sim.leader()).machine.wait_queues.count_by_node)
+    sim.run_until(lambda: name in sim.handle(sim.leader()).state.reader.wait_queues.count_by_node)
     sim.run(0.1)
     return worker
 

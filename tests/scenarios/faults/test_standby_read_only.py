@@ -51,9 +51,9 @@ def is_refused(reply):
 def outsider(sim):
     """Returns a node without a replica of the position's shard, the nodes with one, and a key of another shard."""
     shard = sim.shard_of(POSITION_KEY)
-    holders = "".join(name for name in sim.running if sim.handle(name, shard).machine is not None)
+    holders = "".join(name for name in sim.running if sim.handle(name, shard).state.reader is not None)
     name = next(name for name in sim.running if name not in holders)
-    own = next(each for each in range(2) if sim.handle(name, each).machine is not None)
+    own = next(each for each in range(2) if sim.handle(name, each).state.reader is not None)
     return name, holders, sim.keys_of_shard(own)[0]
 
 

@@ -94,7 +94,7 @@ def test_a_forwarding_node_waits_while_the_leader_reports_a_delay(sim, command, 
     leader, requests = sim.handle("a"), sim.hold(FORWARD, READ)
     client = sim.send("b", command)
     _, _, request = sim.run_until(lambda: requests.messages)[0]
-    responder = leader.requests._responder
+    responder = leader._requests._responder
     busy = Forwarded(responder, "b", ForwardResponse, request[2], 1)
     for _ in range(10):
         sim.run(1.3)  # a busy node reports late

@@ -29,8 +29,8 @@ def leftovers(node: SimNode) -> list[str]:
         found += [f"shard {handle.shard}: {name}" for name, left in open_ones.items() if left]
         if len(handle.blocked):
             found.append(f"shard {handle.shard}: blocked clients")
-        if handle.machine is not None and handle.machine.wait_queues.of_key:
-            found.append(f"shard {handle.shard}: waiters {handle.machine.wait_queues.of_key}")
+        if handle.state.reader is not None and handle.state.reader.wait_queues.of_key:
+            found.append(f"shard {handle.shard}: waiters {handle.state.reader.wait_queues.of_key}")
         if handle.reads.asked:
             found.append(f"shard {handle.shard}: forwarded reads")
         if handle.pending_bytes:

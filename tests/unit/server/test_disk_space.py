@@ -30,7 +30,7 @@ class Shard:
     def __init__(self) -> None:
         self.admission = self
         self.restrictions: list[Any] = []
-        self.machine: Any = MagicMock()
+        self.state = MagicMock()
         self.group = MagicMock()
 
     def refuse(self, resource: str, refusal: Any) -> None:
@@ -160,9 +160,9 @@ class FakeEngine:
 def test_engines_reclaim_space_one_at_a_time_while_space_is_low(tmp_path: Path) -> None:
     shards: Any = [Shard() for _ in range(4)]
     engines = [FakeEngine() for _ in range(3)]
-    shards[-1].machine = None
+    shards[-1].state.reader = None
     for shard, engine in zip(shards, engines, strict=False):  # this node has no replica of the last shard
-        shard.machine = SimpleNamespace(engine=engine)
+        shard.state.reader = SimpleNamespace(engine=engine)
     disk = FaultDisk(free=0)
     disk.free = HEADROOM
     headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)

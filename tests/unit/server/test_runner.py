@@ -60,13 +60,14 @@ def put(key: bytes, value: bytes = b"v") -> bytes:
 
 
 class Shard(Batcher):
-    """Stands in for the handle of a shard that this node leads, and for its batcher and state machine."""
+    """Stands in for the handle of a shard that this node leads, and for its components and state machine."""
 
     def __init__(self) -> None:
         super().__init__(stopped_clock(), DEFAULT_TUNABLES, owner=self)
         self.batcher = self
         self.budget = Budget(stopped_clock())
-        self.state = SimpleNamespace(fetcher=Fetcher())
+        self.state = self.reader = self
+        self.fetcher = Fetcher()
         self.tunables = DEFAULT_TUNABLES
         self.traffic = SimpleNamespace(local=[0, 0])
         self.lease = SimpleNamespace(lease_until=float("inf"))
@@ -74,7 +75,6 @@ class Shard(Batcher):
         self.leads = self.serves_reads = True
         self.cache = ReadCache(10_000)
         self.get_cached = self.cache.get_cached
-        self.machine = self
         self.stored: dict[bytes, Any] = {}
 
     @property

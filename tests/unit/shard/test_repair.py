@@ -137,4 +137,4 @@ def test_reading_a_corrupt_value_fails_on_a_sole_replica_and_otherwise_starts_a_
         assert waiter.answers == []
         assert (replica.repairs, waiter.pending) == (1, 1)
     assert list(replica.repair.keys.unreadable) == [b"key"]
-    assert replica.handle.get_plain(0, b"key") is False
+    assert replica.handle.state.get_plain(0, b"key") is False

@@ -34,7 +34,7 @@ class ParkedReads:
         if len(args) < 2 or not command.has_plain_keys or command.spec.group == "generic":  # most read no value
             return False
         handle = self._router.only_handle or self._router.handle_of(args[1])
-        machine, key = handle.machine, _PREFIXES[connection.session.database] + args[1]
+        machine, key = handle.state.reader, _PREFIXES[connection.session.database] + args[1]
         if not handle.batcher.is_cold or machine is None or machine.db.pages.holds(key):
             return False
         if (fetch := machine.engine.begin_fetch(key)) is None:

@@ -219,7 +219,7 @@ def test_a_request_that_waits_too_long_is_not_applied(sim):
 
 def serves_stale_reads(sim, name):
     try:
-        return sim.handle(name, 1).machine.read([b"GET", b"s"], stale=True) is None
+        return sim.handle(name, 1).state.reader.read([b"GET", b"s"], stale=True) is None
     except ReadNeedsLog:
         return False
 

@@ -126,7 +126,7 @@ def test_staging_and_dropping_raise_no_events(sim):
     add_members(sim, "{g}s")
     observers = [Recording() for _ in sim["a"].core.handles]
     for handle, observer in zip(sim["a"].core.handles, observers, strict=True):
-        handle.observe(observer)
+        handle.state.observe(observer)
     sim.migrate("g")
     sim.migrate("g", target=0)
     assert [observer.seen for observer in observers] == [[], [], []]
@@ -350,11 +350,11 @@ def test_shard_0_executes_no_write_together_with_the_handover(sim):
     sim.stage("a")
     home, outcome, clients = sim.handle("a", 0), sim.start_handover(), []
     while not home.state.slot_epoch:
-        assert b"{m}k" not in home.machine.engine
+        assert b"{m}k" not in home.state.reader.engine
         assert len(home.inflight.proposals) <= 1
         clients.append(sim.send("a", "SET {m}k v"))
         sim.world.step_until(lambda: home.state.slot_epoch, 0.001)
-    assert (b"{m}k" in home.machine.engine, home.inflight.proposals) == (False, {})
+    assert (b"{m}k" in home.state.reader.engine, home.inflight.proposals) == (False, {})
     assert sim.run_until(lambda: outcome) == [None]
     assert str(clients[0].reply()) == outdated_routing().text
 
@@ -368,7 +368,7 @@ def test_all_reads_wait_while_the_handover_is_prepared(sim):
     sim.run_until("prepare_committed", shard=1)
     with pytest.raises(ChangeInFlight):
         source.read([b"GET", b"{g}k"])
-    assert (handle.get_cached(b"{g}k"), handle.get_plain(slot_of(b"g"), b"{g}k")) == (None, False)
+    assert (handle.state.get_cached(b"{g}k"), handle.state.get_plain(slot_of(b"g"), b"{g}k")) == (None, False)
 
 
 def test_the_slot_epoch_is_reported_and_survives_a_restart(sim):
