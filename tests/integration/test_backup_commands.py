@@ -340,12 +340,16 @@ def test_a_target_needs_its_password_and_every_database(source, cli, monkeypatch
         assert server.client().dbsize() == 0
 
 
+def writes_keys(data: bytes) -> bool:
+    return b"\r\nRESTORE\r\n" in data or b"\r\nSET\r\n" in data
+
+
 @one_engine
 def test_an_interrupted_restore_says_how_to_complete_it(source, cli, url, monkeypatch):
     send = Pipeline.send
 
     def interrupted_send(link: Pipeline, data: bytes) -> None:
-        if b"RESTORE" in data:
+        if writes_keys(data):
             raise KeyboardInterrupt
         send(link, data)
 
@@ -369,7 +373,7 @@ def kill(cli, monkeypatch):
 
     def fatal_send(link: Pipeline, data: bytes) -> None:
         send(link, data)
-        if b"RESTORE" in data:
+        if writes_keys(data):
             raise Killed
 
     def run(*words: object) -> None:
