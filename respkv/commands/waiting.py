@@ -172,7 +172,8 @@ def resolve_stream_ids(db: Db, args: list[bytes]) -> list[bytes]:
     if resolve(args).name != "xread":
         return args
     reading = reading_of(args)
-    ids = [format_id(read_from(db, key, text)) for key, text in zip(reading.keys, reading.ids, strict=True)]
+    streams = (db.collection(StreamValue, key) for key in reading.keys)
+    ids = list(map(format_id, map(read_from, streams, reading.ids)))
     return [*args[: -len(ids)], *ids]
 
 

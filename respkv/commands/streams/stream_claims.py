@@ -7,6 +7,8 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from respkv import errors
 from respkv.commands.core.args import INT_MAX, at_least, integer, integer_or_error
 from respkv.commands.core.context import Context
@@ -93,7 +95,7 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     now_ms, stamp_ms = now_ms_of(db), stamp_ms_of(db)
     claim = _Claim.parse(args[5:], stamp_ms)
     if claim.last_id > group.last_id:
-        group = group._replace(last_id=claim.last_id)
+        group = replace(group, last_id=claim.last_id)
         stream.set_group(group)
     found: list[Reply] = []
     meter = Meter(db.tunables)
@@ -108,7 +110,8 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
             pending = Pending(entry_id, args[3], 0, 1)  # counts as delivered once before this claim
         elif idle_ms > 0 and now_ms - pending.delivered_ms < idle_ms:
             continue
-        touch_consumer(db, stream, group, args[3], args[1], active=True)
+        if not found:
+            touch_consumer(db, stream, group, args[3], args[1], active=True)
         deliveries = pending.deliveries + (not claim.only_ids) if claim.deliveries is None else claim.deliveries
         delivered_ms = stamp_ms if claim.delivered_ms is None else claim.delivered_ms
         stream.set_pending(group, Pending(entry_id, args[3], delivered_ms, deliveries))
@@ -158,7 +161,8 @@ def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
             stream.acknowledge(group, pending.id)
             deleted.append(format_id(pending.id))
         elif idle_ms <= 0 or now_ms - pending.delivered_ms >= idle_ms:
-            touch_consumer(db, stream, group, args[3], args[1], active=True)
+            if not claimed:
+                touch_consumer(db, stream, group, args[3], args[1], active=True)
             deliveries = pending.deliveries + (not only_ids)
             stream.set_pending(group, Pending(pending.id, args[3], stamp_ms_of(db), deliveries))
             claimed.append(format_id(pending.id) if only_ids else meter.add(entry_reply(entry)))

@@ -12,6 +12,8 @@ from functools import partial
 from itertools import islice, takewhile
 from typing import Final
 
+from msgspec.structs import replace
+
 from respkv import errors
 from respkv.commands.core.args import INT_MAX, integer
 from respkv.commands.core.context import Context
@@ -114,8 +116,8 @@ def touch_consumer(db: Db, stream: StreamValue, group: Group, name: bytes, key: 
     """
     now_ms, known = stamp_ms_of(db), stream.consumer(group, name)
     active_ms = now_ms if active else 0 if known is None else known.active_ms
-    if known != (name, now_ms, active_ms):
-        stream.set_consumer(group, Consumer(name, now_ms, active_ms))
+    if (consumer := Consumer(name, now_ms, active_ms)) != known:
+        stream.set_consumer(group, consumer)
     if known is None:
         db.notify(STREAM, b"xgroup-createconsumer", key)
 
@@ -148,26 +150,29 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
         check_group_read(db, reading)
     found: list[tuple[bytes, list[Reply]]] = []
     meter = Meter(db.tunables)
-    for key, text in zip(reading.keys, reading.ids, strict=True):
+    for at, key in enumerate(reading.keys):
         db.suspender.check()
-        stream, group, last = _start_group_read(db, reading, key, text)
+        stream, group, last = _start_group_read(db, reading, key, reading.ids[at])
         if last is not None:
             history = _history(db, stream, group, reading, after(last), meter)
             (touch_consumer if history else note_poll)(db, stream, group, reading.consumer, key)
             found.append((key, history))
             continue
-        first, limit = after(group.last_id), reading.limit or None
+        limit = reading.limit or None
         claimed = [] if reading.claim_ms is None else _idle_entries(db, stream, group, reading.claim_ms, limit, meter)
-        entries = [] if first is None else stream.entries(first)
-        delivered = list(metered(islice(entries, limit and limit - len(claimed)), meter))
+        delivered = metered(islice(stream.entries_after(group.last_id), limit and limit - len(claimed)), meter)
         if not claimed and not delivered:
             note_poll(db, stream, group, reading.consumer, key)
             continue
         touch_consumer(db, stream, group, reading.consumer, key, active=True)
-        replies: list[Reply] = [_claim(db, stream, group, reading.consumer, *each) for each in claimed]
+        replies: list[Reply] = []
+        if reading.claim_ms is None:
+            replies += map(entry_reply, delivered)
+        else:
+            replies += [_claim(db, stream, group, reading.consumer, *each) for each in claimed]
+            replies += [[*entry_reply(entry), 0, 0] for entry in delivered]
         _deliver(db, stream, group, reading.consumer, delivered, acknowledged=reading.acknowledges)
-        claim_fields: tuple[int, ...] = () if reading.claim_ms is None else (0, 0)
-        found.append((key, replies + [[*entry_reply(entry), *claim_fields] for entry in delivered]))
+        found.append((key, replies))
     return read_reply(found)
 
 
@@ -235,11 +240,11 @@ def _claim(db: Db, stream: StreamValue, group: Group, consumer: bytes, entry: En
 def _deliver(
     db: Db, stream: StreamValue, group: Group, consumer: bytes, entries: list[Entry], *, acknowledged: bool
 ) -> None:
-    first = first_id(stream)
+    first, stamp_ms = first_id(stream), stamp_ms_of(db)
     for entry in entries:
         group = _advance(stream, group, entry.id, first)
         if not acknowledged:
-            stream.set_pending(group, Pending(entry.id, consumer, stamp_ms_of(db), 1))
+            stream.set_pending(group, Pending(entry.id, consumer, stamp_ms, 1))
     stream.set_group(group)
 
 
@@ -303,15 +308,15 @@ def xack(db: Db, args: list[bytes], ctx: Context) -> Reply:
     history=("6.2.0 Accepts `IDLE`, and `(` for exclusive bounds",),
 )
 def xpending(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    if len(args) != 3 and not 6 <= len(args) <= 9:
+    if len(args) == 3:
+        return _pending_summary(*find_group(db, args[1], args[2]))
+    if not 6 <= len(args) <= 9:
         raise errors.syntax()
     rest, idle_ms = args[3:], 0
-    if rest and rest[0].upper() == b"IDLE":
+    if rest[0].upper() == b"IDLE":
         idle_ms, rest = integer(rest[1]), rest[2:]
         if len(rest) < 3:
             raise errors.syntax()
-    if not rest:
-        return _pending_summary(*find_group(db, args[1], args[2]))
     count, start, end = max(0, integer(rest[2])), parse_start(rest[0]), parse_end(rest[1])
     stream, group = find_group(db, args[1], args[2])
     now_ms = now_ms_of(db)
@@ -325,11 +330,11 @@ def xpending(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _pending_summary(stream: StreamValue, group: Group) -> Reply:
-    first, last = next(stream.pending(group), None), stream.last_pending(group)
-    if first is None or last is None:
+    summary = stream.pending_summary(group)
+    if summary is None:
         return [0, None, None, NULL_ARRAY]
-    consumers: list[Reply] = [[name, b"%d" % count] for name, count in sorted(stream.pending_counts(group).items())]
-    return [stream.pending_count(group), format_id(first.id), format_id(last.id), consumers]
+    consumers: list[Reply] = [[name, b"%d" % count] for name, count in sorted(summary.counts.items())]
+    return [summary.count, format_id(summary.first_id), format_id(summary.last_id), consumers]
 
 
 # --- XGROUP ---
@@ -426,7 +431,7 @@ def xgroup_setid(db: Db, args: list[bytes], ctx: Context) -> Reply:
     read, _ = _entries_read(args, may_create=False)
     stream, group = _group_of(db, args)
     last_id = stream.last_id if args[4] == b"$" else parse_bound(args[4])
-    stream.set_group(group._replace(last_id=last_id, entries_read=read and min(read, stream.entries_added)))
+    stream.set_group(replace(group, last_id=last_id, entries_read=read and min(read, stream.entries_added)))
     db.notify(STREAM, b"xgroup-setid", args[2])
     return OK
 

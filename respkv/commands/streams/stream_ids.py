@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from respkv import errors
 from respkv.keyspace.collections.rows import ID_MIN
@@ -11,6 +13,7 @@ from respkv.keyspace.collections.streams import ID_MAX
 
 _HALF_MAX: Final = (1 << 64) - 1
 _ID: Final = Struct(">QQ")  # milliseconds and sequence
+_BOUNDS: Final = {b"-": ID_MIN, b"+": ID_MAX}
 
 
 def format_id(entry_id: bytes) -> bytes:
@@ -43,7 +46,7 @@ def parse_id(text: bytes, sequence: int = 0) -> bytes:
 
 def parse_bound(text: bytes, sequence: int = 0) -> bytes:
     """Parses an ID like `parse_id`, but also accepts `-` and `+` for the minimum and maximum ID."""
-    return {b"-": ID_MIN, b"+": ID_MAX}.get(text) or parse_id(text, sequence)
+    return _BOUNDS.get(text) or parse_id(text, sequence)
 
 
 def parse_start(text: bytes) -> bytes:
@@ -66,7 +69,7 @@ def parse_end(text: bytes) -> bytes:
     return found
 
 
-class NewId(NamedTuple):
+class NewId(msgspec.Struct, frozen=True, gc=False):
     """The ID argument of XADD: `*`, `ms-*` or a complete ID. Parts to be generated are None."""
 
     ms: int | None

@@ -6,13 +6,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 
+from msgspec.structs import replace
+
 from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command, run_subcommand
 from respkv.commands.streams.stream_groups import lag, no_such_group
 from respkv.commands.streams.stream_ids import format_id
-from respkv.commands.streams.streams import entry_reply, first_id, metered
+from respkv.commands.streams.streams import entry_replies, entry_reply, first_id
 from respkv.keyspace.collections.streams import Consumer, Group, Pending, StreamValue
 from respkv.keyspace.db import Db
 from respkv.reply import Reply
@@ -75,7 +77,7 @@ def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
         found[b"first-entry"] = next(map(entry_reply, stream.entries()), None)
         found[b"last-entry"] = next(map(entry_reply, stream.entries_backwards()), None)
         return found
-    found[b"entries"] = list(map(entry_reply, metered(islice(stream.entries(), count or None), Meter(db.tunables))))
+    found[b"entries"] = entry_replies(islice(stream.entries(), count or None), Meter(db.tunables))
     found[b"groups"] = [_full_group(db, ctx, args[2], stream, group, count or None) for group in stream.groups()]
     return found
 
@@ -98,7 +100,7 @@ def _full_count(args: Sequence[bytes]) -> int | None:
 def _consumers(db: Db, key: bytes, stream: StreamValue, group: Group) -> Iterator[Consumer]:
     """Yields the consumers of a group, each with the time of its last poll if that is later than the stored one."""
     for each in stream.consumers(group):
-        yield each._replace(seen_ms=max(each.seen_ms, db.polls.last_ms(db.stored(key), group.name, each.name)))
+        yield replace(each, seen_ms=max(each.seen_ms, db.polls.last_ms(db.stored(key), group.name, each.name)))
 
 
 def _full_group(db: Db, ctx: Context, key: bytes, stream: StreamValue, group: Group, count: int | None) -> Reply:
@@ -112,7 +114,7 @@ def _full_group(db: Db, ctx: Context, key: bytes, stream: StreamValue, group: Gr
         b"lag": lag(stream, group),
         b"pel-count": total,
         **({b"nacked-count": total - sum(own for own, _ in owned.values())} if shows_nacked else {}),
-        b"pending": [[format_id(each.id), each.consumer, *each[2:]] for each in pending],
+        b"pending": [[format_id(each.id), each.consumer, each.delivered_ms, each.deliveries] for each in pending],
         b"consumers": [
             _full_consumer(each, *owned.get(each.name, (0, []))) for each in _consumers(db, key, stream, group)
         ],
@@ -125,7 +127,7 @@ def _full_consumer(consumer: Consumer, pending_count: int, shown: Iterable[Pendi
         b"seen-time": consumer.seen_ms,
         b"active-time": consumer.active_ms or -1,
         b"pel-count": pending_count,
-        b"pending": [[format_id(each.id), *each[2:]] for each in shown],
+        b"pending": [[format_id(each.id), each.delivered_ms, each.deliveries] for each in shown],
     }
 
 

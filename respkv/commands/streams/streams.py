@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -18,7 +18,6 @@ from respkv.commands.streams.stream_deletes import REFERENCES, REFERENCES_SYNTAX
 from respkv.commands.streams.stream_ids import (
     AUTOMATIC,
     NewId,
-    after,
     before,
     format_id,
     parse_end,
@@ -48,11 +47,22 @@ def entry_reply(entry: Entry) -> list[Reply]:
     return [format_id(entry.id), entry.fields]
 
 
-def metered(entries: Iterable[Entry], meter: Meter) -> Iterator[Entry]:
-    """Yields `entries`, adding the size of each to the reply size in `meter`. Raises RespError at the size limit."""
+def metered(entries: Iterable[Entry], meter: Meter) -> list[Entry]:
+    """Collects `entries`, adding the size of each to the reply size in `meter`. Raises RespError at the size limit."""
+    found = []
     for entry in entries:
-        meter.add_strings(entry.fields, other_bytes=_ENTRY_BYTES)
-        yield entry
+        meter.add_strings(entry.fields, _ENTRY_BYTES)
+        found.append(entry)
+    return found
+
+
+def entry_replies(entries: Iterable[Entry], meter: Meter) -> list[Reply]:
+    """Returns the `entry_reply` of each of the `metered` entries, without holding those."""
+    replies: list[Reply] = []
+    for entry_id, fields in entries:
+        meter.add_strings(fields, _ENTRY_BYTES)
+        replies.append([format_id(entry_id), fields])
+    return replies
 
 
 def first_id(stream: StreamValue) -> bytes:
@@ -175,7 +185,7 @@ def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if not fields or len(fields) % 2:
         raise errors.arity("xadd")
     check_readable(fields, db.tunables)
-    if new_id == (0, 0):
+    if new_id.ms == 0 and new_id.sequence == 0:
         raise errors.generic("The ID specified in XADD must be greater than 0-0")
     if must_exist and not db.exists(args[1]):
         return None
@@ -276,7 +286,7 @@ def _range(db: Db, args: list[bytes], start: bytes, end: bytes, *, backwards: bo
     if not count:
         return NULL_ARRAY
     entries = stream.entries_backwards(first, last) if backwards else stream.entries(first, last)
-    return list(map(entry_reply, metered(entries if count < 0 else islice(entries, count), Meter(db.tunables))))
+    return entry_replies(entries if count < 0 else islice(entries, count), Meter(db.tunables))
 
 
 _RANGE_COMPLEXITY: Final = "O(N) for N entries returned"
@@ -307,7 +317,7 @@ def xrevrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _range(db, args, args[3], args[2], backwards=True)
 
 
-class Reading(NamedTuple):
+class Reading(msgspec.Struct, frozen=True):
     """The arguments of XREAD and XREADGROUP.
 
     `block_ms` is None without BLOCK, `claim_ms` is None without CLAIM, and `limit` is COUNT, or 0 if there is no limit.
@@ -330,11 +340,11 @@ _GROUP_OPTIONS: Final = {b"GROUP": 2, b"CLAIM": 1, b"NOACK": 0}
 
 def reading_of(args: Sequence[bytes]) -> Reading:
     """Parses the arguments of XREAD or XREADGROUP. Raises RespError."""
-    name = args[0].upper().decode()
+    is_group_read, end = args[0].upper() == b"XREADGROUP", len(args)
     count, block_ms, group, consumer, acknowledges, claim_ms = 0, None, None, b"", False, None
     at = 1
-    while at < len(args):
-        word, left = args[at].upper(), len(args) - at - 1
+    while at < end:
+        word, left = args[at].upper(), end - at - 1
         if word == b"BLOCK" and left:
             at += 1
             block_ms = parse_timeout_ms(args[at])
@@ -342,17 +352,18 @@ def reading_of(args: Sequence[bytes]) -> Reading:
             at += 1
             count = max(0, integer(args[at]))
         elif word == b"STREAMS" and left:
-            rest = args[at + 1 :]
-            if len(rest) % 2:
+            if left % 2:
                 raise errors.generic(
                     "Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
                 )
-            if name == "XREADGROUP" and group is None:
+            if is_group_read and group is None:
                 raise errors.generic("Missing GROUP option for XREADGROUP")
-            half = len(rest) // 2
-            return Reading(rest[:half], rest[half:], count, block_ms, group, consumer, acknowledges, claim_ms)
+            ids_at = end - left // 2
+            return Reading(
+                args[at + 1 : ids_at], args[ids_at:], count, block_ms, group, consumer, acknowledges, claim_ms
+            )
         elif word in _GROUP_OPTIONS and left >= _GROUP_OPTIONS[word]:
-            if name != "XREADGROUP":
+            if not is_group_read:
                 option = word.decode()
                 raise errors.generic(f"The {option} option is only supported by XREADGROUP. You called XREAD instead.")
             if word == b"NOACK":
@@ -371,10 +382,9 @@ def reading_of(args: Sequence[bytes]) -> Reading:
     raise errors.syntax()
 
 
-def read_reply(found: Iterable[tuple[bytes, list[Reply]]]) -> Reply:
+def read_reply(found: list[tuple[bytes, list[Reply]]]) -> Reply:
     """Builds the reply of XREAD or XREADGROUP from (key, entries) pairs. It is null if there are no pairs."""
-    pairs = list(found)
-    return PairMap(pairs) if pairs else NULL_ARRAY
+    return PairMap(found) if found else NULL_ARRAY
 
 
 @command(
@@ -394,24 +404,21 @@ def xread(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reading = reading_of(args)
     found: list[tuple[bytes, list[Reply]]] = []
     meter = Meter(db.tunables)
-    starts = [read_from(db, key, text) for key, text in zip(reading.keys, reading.ids, strict=True)]
-    for key, last in zip(reading.keys, starts, strict=True):
-        stream, start = db.collection(StreamValue, key), after(last)
-        if stream is not None and start is not None:
+    for at, key in enumerate(reading.keys):
+        stream = db.collection(StreamValue, key)
+        last = read_from(stream, reading.ids[at])
+        if stream is not None and last < stream.last_id:
             db.suspender.check()
-            entries = islice(stream.entries(start), reading.limit or None)
-            replies: list[Reply] = list(map(entry_reply, metered(entries, meter)))
-            if replies:
+            if replies := entry_replies(islice(stream.entries_after(last), reading.limit or None), meter):
                 found.append((key, replies))
     return read_reply(found)
 
 
-def read_from(db: Db, key: bytes, text: bytes) -> bytes:
-    """Returns the ID after which XREAD reads `key`, given its ID argument `text`, which may be `$` or `+`.
+def read_from(stream: StreamValue | None, text: bytes) -> bytes:
+    """Returns the ID after which XREAD reads `stream`, given its ID argument `text`, which may be `$` or `+`.
 
     Raises RespError.
     """
-    stream = db.collection(StreamValue, key)
     if text in (b"$", b"+"):
         last = None if stream is None or text == b"$" else next(stream.entries_backwards(), None)
         if last is not None:

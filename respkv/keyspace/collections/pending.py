@@ -12,7 +12,9 @@ from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
+
+from msgspec import Struct
 
 from respkv.keyspace.suspension import Check, in_chunks, sorted_in_chunks
 
@@ -28,7 +30,7 @@ PendingRows = Iterable[tuple[bytes, Any]]
 """A group's stored pending entries in id order: a key that ends with the id, and the other fields of `Pending`."""
 
 
-class Pending(NamedTuple):
+class Pending(Struct, frozen=True, gc=False):
     """A stream entry that was delivered to a consumer and is not yet acknowledged with XACK."""
 
     id: bytes

@@ -17,13 +17,14 @@ from __future__ import annotations
 
 import builtins
 from bisect import bisect_left, bisect_right
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar, cast
+
+from msgspec import Struct
 
 from respkv.keyspace.collections.pages import Page, encode
 from respkv.keyspace.collections.pending import DeliveryIndex, OwnerIndex, PendingIndex
@@ -51,7 +52,7 @@ class Entry(NamedTuple):
 _make_entry: Callable[[tuple[bytes, Any]], Entry] = partial(tuple.__new__, Entry)  # `Entry._make` without a Python call
 
 
-class Group(NamedTuple):
+class Group(Struct, frozen=True, order=True, gc=False):
     """A consumer group. `entries_read` is None if it is unknown."""
 
     name: bytes
@@ -60,10 +61,19 @@ class Group(NamedTuple):
     entries_read: int | None
 
 
-class Consumer(NamedTuple):
+class Consumer(Struct, frozen=True, gc=False):
     name: bytes
     seen_ms: int
     active_ms: int
+
+
+class PendingSummary(Struct, frozen=True):
+    """A group's pending entries: their number, the least and greatest id, and the number that each consumer has."""
+
+    count: int
+    first_id: bytes
+    last_id: bytes
+    counts: dict[bytes, int]
 
 
 def _number(group: Group) -> bytes:
@@ -163,7 +173,7 @@ class StreamValue(Collection):
         if not self.root.tops[order].numbers:
             return 0
         path, page = self._descend(order, key)
-        return sum(sum(node.counts[:at]) for node, at in path) + bisect_left(page.keys, key)
+        return _rows_before(path) + bisect_left(page.keys, key)
 
     def _rows_backwards(self, order: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, Any]]:
         """Yields the rows with keys from `end` down to `start` inclusive."""
@@ -171,7 +181,7 @@ class StreamValue(Collection):
         if not len(top):
             return
         path, page = self._descend(order, end)
-        before = sum(sum(node.counts[:at]) for node, at in path)
+        before = _rows_before(path)
         stop = bisect_right(page.keys, end)
         while True:
             for at in range(stop - 1, -1, -1):
@@ -227,6 +237,9 @@ class StreamValue(Collection):
         """Yields the entries with ids from `start` to `end` inclusive."""
         return map(_make_entry, self._rows(_ENTRIES, start, end))
 
+    def entries_after(self, entry_id: bytes) -> Iterator[Entry]:
+        return map(_make_entry, self._rows(_ENTRIES, entry_id + b"\0"))
+
     def entries_backwards(self, start: bytes = ID_MIN, end: bytes = ID_MAX) -> Iterator[Entry]:
         return map(_make_entry, self._rows_backwards(_ENTRIES, start, end))
 
@@ -275,7 +288,7 @@ class StreamValue(Collection):
         self.set_group(Group(name, self.root.head[3], last_id, entries_read))
 
     def set_group(self, group: Group) -> None:
-        self._put(_GROUPS, GROUP + group.name, list(group[1:]))
+        self._put(_GROUPS, GROUP + group.name, [group.number, group.last_id, group.entries_read])
 
     def delete_group(self, group: Group) -> None:
         self._remove(_GROUPS, GROUP + group.name)
@@ -302,7 +315,7 @@ class StreamValue(Collection):
         return None if row is None else Consumer(name, *row)
 
     def set_consumer(self, group: Group, consumer: Consumer) -> None:
-        self._put(_GROUPS, CONSUMER + _number(group) + consumer.name, list(consumer[1:]))
+        self._put(_GROUPS, CONSUMER + _number(group) + consumer.name, [consumer.seen_ms, consumer.active_ms])
 
     def delete_consumer(self, group: Group, name: bytes) -> int:
         """Deletes a consumer and its pending entries, and returns the number of those entries."""
@@ -353,7 +366,19 @@ class StreamValue(Collection):
         """The number of pending entries of each consumer that has any."""
         if self._needs_index(group, OwnerIndex):
             return self._index(group, OwnerIndex).counts()
-        return Counter(each.consumer for each in self.pending(group) if not each.is_free)
+        return _counts_by_consumer(self.pending(group))
+
+    def pending_summary(self, group: Group) -> PendingSummary | None:
+        """Summarizes the pending entries of `group`; None if it has none."""
+        scanned_max = 0 if self._has_index(group, OwnerIndex) else self._db.tunables.pending_scanned_max
+        scanned = list(islice(self.pending(group), scanned_max + 1))
+        if not scanned:
+            return None
+        if len(scanned) <= scanned_max:
+            return PendingSummary(len(scanned), scanned[0].id, scanned[-1].id, _counts_by_consumer(scanned))
+        last = self.last_pending(group)
+        assert last is not None
+        return PendingSummary(self.pending_count(group), scanned[0].id, last.id, self.pending_counts(group))
 
     def pending_by_consumer(self, group: Group, count: int | None) -> dict[bytes, tuple[int, list[Pending]]]:
         """For each consumer that has pending entries, their number and the first `count` of them (all if None)."""
@@ -470,6 +495,22 @@ class StreamValue(Collection):
             self.root.indexes.setdefault(group.number, {})[kind] = index
             self._db.pages.recount(self.root)
         return cast("Index", self.root.indexes[group.number][kind])
+
+
+def _counts_by_consumer(entries: Iterable[Pending]) -> dict[bytes, int]:
+    counts: dict[bytes, int] = {}  # a Counter takes longer to create than a few entries to count
+    for each in entries:
+        if not each.is_free:
+            counts[each.consumer] = counts.get(each.consumer, 0) + 1
+    return counts
+
+
+def _rows_before(path: Path) -> int:
+    """The number of rows in the leaves before the one at the end of `path`."""
+    count = 0
+    for node, at in path:
+        count += sum(node.counts[:at])
+    return count
 
 
 def _next_bound(path: Path) -> Any:

@@ -287,7 +287,7 @@ def lookup_keys(spec: Spec, args: list[bytes]) -> Sequence[bytes]:
     """
     if spec.name == "object":  # its subcommands declare the keys; MEMORY's lookups are never counted
         return keys_of(args)
-    if spec.is_readonly:
+    if spec.is_readonly or spec.routing.reads_streams:
         return spec_keys(spec, args)
     return [args[at] for at, access in keys_and_access(spec, args) if access[0] == "RO"]
 
