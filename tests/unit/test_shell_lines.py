@@ -20,8 +20,8 @@ class Trickle(io.BytesIO):
         return super().read1(1)
 
 
-def read(data: bytes, stream=io.BytesIO):
-    return list(read_commands(stream(data)))
+def read(data: bytes, stream=io.BytesIO, **options):
+    return [(number, words) for number, words, _ in read_commands(stream(data), **options)]
 
 
 @pytest.mark.parametrize("stream", [io.BytesIO, Trickle])
@@ -77,13 +77,13 @@ def test_ambiguous_lines_are_rejected(data, problem):
 
 
 def test_resp_may_start_with_a_byte_order_mark():
-    assert list(read_commands(io.BytesIO(b"\xef\xbb\xbf*1\r\n$4\r\nPING\r\n"), accepts_resp=True)) == [(1, [b"PING"])]
+    assert read(b"\xef\xbb\xbf*1\r\n$4\r\nPING\r\n", accepts_resp=True) == [(1, [b"PING"])]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 def test_a_command_is_yielded_as_soon_as_its_line_has_arrived(encoding):
     stream = Trickle("PING\nPING\n".encode(encoding))
-    assert next(read_commands(stream)) == (1, [b"PING"])
+    assert next(read_commands(stream)) == (1, [b"PING"], b"")
     assert stream.tell() == len("PING\n".encode(encoding))
 
 
@@ -95,7 +95,7 @@ def resp(*words: bytes) -> bytes:
 def test_resp_and_text_keep_their_line_numbers_however_they_arrive(stream):
     value = b"\r\n*1\r\n$4\r\nPING\r\n"
     data = resp(b"PING") + resp(b"ECHO", value) + resp() + resp(b"ECHO", b"") + b"GET a\n" + resp(b"PING") * 2
-    assert list(read_commands(stream(data), accepts_resp=True)) == [
+    assert read(data, stream, accepts_resp=True) == [
         (1, [b"PING"]), (4, [b"ECHO", value]), (14, [b"ECHO", b""]),
         (19, [b"GET", b"a"]), (20, [b"PING"]), (23, [b"PING"])
     ]  # fmt: skip
@@ -114,6 +114,11 @@ def test_what_only_hiredis_accepts_is_rejected_after_the_commands_before_it(bad)
     assert [next(commands)[0] for _ in range(3)] == [1, 4, 7]
     with pytest.raises(InputError, match="line 10: "):
         next(commands)
+
+
+def test_buffered_resp_commands_need_not_be_encoded_again():
+    sent = [resp(b"PING"), resp(b"ECHO", b"a"), resp(b"ECHO", b"\r\n")]
+    assert [data for *_, data in read_commands(io.BytesIO(b"".join(sent)), accepts_resp=True)][1:] == sent[1:]
 
 
 def test_python_reads_the_arguments_of_one_resp_command_per_chunk(monkeypatch):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from io import BufferedIOBase
 from itertools import chain, repeat, takewhile
 from typing import Final
@@ -12,7 +12,7 @@ from respkv.admin.client import ClientError
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error
 from respkv.cli.shell import prerequisites
-from respkv.cli.shell.lines import InputError, is_quit, read_commands
+from respkv.cli.shell.lines import Command, InputError, is_quit, read_commands
 from respkv.cli.shell.replies import ARRAY, NULL, Reply
 from respkv.cli.shell.session import NOT_PIPELINED, STREAMING, Session, packed
 
@@ -22,8 +22,6 @@ PIPELINE_BYTES_MAX: Final = 1 << 16
 A larger command is sent alone, and has no reply before it has arrived.
 """
 _NAMES_MAX: Final = 1000
-
-_Command = tuple[int, Sequence[bytes]]  # with its line number
 
 
 class _Stopped(Exception):
@@ -61,20 +59,20 @@ class Batch:
             return 1
         return int(self._errors > 0)
 
-    def _read(self, stream: BufferedIOBase) -> Iterator[_Command]:
+    def _read(self, stream: BufferedIOBase) -> Iterator[Command]:
         return takewhile(lambda command: not is_quit(command[1]), read_commands(stream))
 
-    def _send_all(self, commands: Iterable[_Command]) -> None:
-        for number, words in commands:
+    def _send_all(self, commands: Iterable[Command]) -> None:
+        for number, words, data in commands:
             if not self._session.is_connected:
                 raise _Stopped(f"the server has shut down; line {number} and the later ones were not sent")
-            self._send(number, words)
+            self._send(number, words, data)
         if self._transaction:
             raise _Stopped(
                 f"the input ends inside the MULTI of line {self._transaction[0]}, so that transaction was not applied"
             )
 
-    def _send(self, number: int, words: Sequence[bytes]) -> None:
+    def _send(self, number: int, words: list[bytes], data: bytes) -> None:
         queued = self._session.queued
         try:
             reply = self._session.run(words)
@@ -117,7 +115,7 @@ class PipelinedBatch(Batch):
     def __init__(self, session: Session) -> None:
         super().__init__(session)
         self._pipelined_names: set[bytes] = set()
-        self._pending: list[_Command] = []
+        self._pending: list[tuple[int, list[bytes]]] = []  # with their line numbers
         self._data = bytearray()  # the encoding of `_pending`
 
     def run(self, stream: BufferedIOBase) -> int:
@@ -126,38 +124,39 @@ class PipelinedBatch(Batch):
         finally:
             print(f"errors: {self._errors}, replies: {self._replies}")
 
-    def _read(self, stream: BufferedIOBase) -> Iterator[_Command]:
+    def _read(self, stream: BufferedIOBase) -> Iterator[Command]:
         # Flushing before each read keeps a slow producer from delaying the commands that it has written.
         commands = read_commands(stream, accepts_resp=True, before_read=self._flush)
         try:
-            for number, words in commands:
+            for command in commands:
+                number, words, _ = command
                 if is_quit(words):
                     if next(commands, None) is not None:  # the summary would claim that they were sent
                         raise InputError(f"line {number}: more commands follow this one, which ends the input")
                     break
                 if words[0].lower() in STREAMING:
                     raise InputError(f"line {number}: --pipe prints no messages, so it does not subscribe or monitor")
-                yield number, words
+                yield command
         except InputError:
             self._flush()
             raise
         self._flush()
 
-    def _send_all(self, commands: Iterable[_Command]) -> None:
+    def _send_all(self, commands: Iterable[Command]) -> None:
         super()._send_all(commands)
         print("All data transferred. Waiting for the last reply...\nLast reply received from server.")
 
-    def _send(self, number: int, words: Sequence[bytes]) -> None:
+    def _send(self, number: int, words: list[bytes], data: bytes) -> None:
         name = words[0].lower()
-        if name in self._pipelined_names and sum(map(len, words)) < PIPELINE_BYTES_MAX:
-            data = packed(words)
+        if name in self._pipelined_names and (len(data) or sum(map(len, words))) < PIPELINE_BYTES_MAX:
+            data = data or packed(words)
             if len(self._data) + len(data) > PIPELINE_BYTES_MAX:
                 self._flush()
             self._pending.append((number, words))
             self._data += data
             return
         self._flush()
-        super()._send(number, words)
+        super()._send(number, words, data)
         is_ordinary = name not in NOT_PIPELINED and not prerequisites.is_prerequisite(words)
         if is_ordinary and len(self._pipelined_names) < _NAMES_MAX:
             self._pipelined_names.add(name)

@@ -31,6 +31,9 @@ _JOINED_LINES: Final = (
 )
 _TRAILING_COMMENT: Final = re.compile(rb"#(?<=\s#)(?<!\s[Gg][Ee][Tt]\s#)\s+\S")  # SORT has the pattern `GET #`
 
+Command = tuple[int, list[bytes], bytes]
+"""The number of a command's first line, its words, and its RESP encoding if that is at hand, or else nothing."""
+
 
 class InputError(ValueError):
     """A command cannot be sent as it is written."""
@@ -38,36 +41,35 @@ class InputError(ValueError):
 
 def read_commands(
     stream: BufferedIOBase, *, accepts_resp: bool = False, before_read: Callable[[], None] = lambda: None
-) -> Iterator[tuple[int, list[bytes]]]:
-    """Yields each command with the number of its first line as it arrives.
+) -> Iterator[Command]:
+    """Yields each command as it arrives.
 
-    An InputError names that line. `before_read` is called whenever the next read may wait for more input.
+    An InputError names its first line. `before_read` is called whenever the next read may wait for more input.
     """
     number = 1
     source = BufferedReader(_ChunkStream(_chunks(stream, before_read)), CHUNK_BYTES)
     try:
         for line in _lines(source):
-            commands: Iterable[tuple[list[bytes], int]]
-            if accepts_resp and line.startswith((b"*", b"$", _BOM + b"*")):
-                commands = _resp_commands(line.removeprefix(_BOM), source)
-            else:
-                commands = [(parse_line(line), 1)]
-            for words, line_count in commands:
-                if words:
-                    yield number, words
-                number += line_count
+            is_resp = accepts_resp and line.startswith((b"*", b"$", _BOM + b"*"))
+            words = _read_resp(line.removeprefix(_BOM), source) if is_resp else parse_line(line)
+            if words:
+                yield number, words, b""
+            number += 1
+            if is_resp:
+                number += sum(2 + word.count(b"\n") for word in words)
+                for words, data in _buffered_commands(source):
+                    check_supported(words)
+                    yield number, words, data
+                    number += data.count(b"\n")
     except InputError as error:
         raise InputError(f"line {number}: {error}") from None
 
 
-def _resp_commands(header: bytes, source: BufferedReader[_ChunkStream]) -> Iterator[tuple[list[bytes], int]]:
-    """Yields the RESP command that starts with `header` and those buffered after it, each with its number of lines."""
+def _read_resp(header: bytes, source: BufferedReader[_ChunkStream]) -> list[bytes]:
+    """Returns the words of the RESP command that starts with `header`."""
     words = [_read_argument(source) for _ in range(_resp_number(_RESP_COUNT, header, "*COUNT"))]
     check_supported(words)
-    yield words, 1 + sum(2 + word.count(b"\n") for word in words)
-    for words, data in _buffered_commands(source):
-        check_supported(words)
-        yield words, data.count(b"\n")
+    return words
 
 
 def _buffered_commands(source: BufferedReader[_ChunkStream]) -> list[tuple[list[bytes], bytes]]:
