@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from respkv.keyspace.collections.pending import CHUNK_KEYS_MAX, SortedKeys
-from respkv.keyspace.collections.streams import StreamValue
+from respkv.keyspace.collections.streams import PendingSummary, StreamValue
 from respkv.keyspace.suspension import ReadTooSlow
 from respkv.reply import RespError
 from respkv.tunables import Tunables
@@ -52,6 +52,20 @@ def test_an_index_survives_writes_and_spares_the_scan(
     leader("XACK s g 1", "XADD s * f v", "XREADGROUP GROUP g quiet STREAMS s >", "EXPIRE s 1000")
     assert not isinstance(leader(line)[0], RespError)
     assert len(rows) < 100
+
+
+def test_the_summary_of_a_small_group_takes_one_scan(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader("XGROUP CREATE s small 0", "XREADGROUP GROUP small c COUNT 5 STREAMS s >")
+    rows = count_rows(monkeypatch)
+    assert leader("XPENDING s small") == [[5, b"1-0", b"5-0", [[b"c", b"5"]]]]
+    assert len(rows) == len(set(rows))
+
+
+@pytest.mark.parametrize("line", ["XAUTOCLAIM s g other 0 0 COUNT 3", "XCLAIM s g other 0 1 2 3"])
+def test_a_claim_looks_up_its_consumer_once(leader: Leader, monkeypatch: pytest.MonkeyPatch, line: str) -> None:
+    rows = count_rows(monkeypatch)
+    leader(line)
+    assert sum(key.endswith(b"other") for key in rows) == 1
 
 
 @pytest.mark.parametrize(
@@ -134,6 +148,8 @@ def assert_indexes_match_rows(replica: Leader, rng: random.Random) -> None:
         assert stream.pending_counts(group) == Counter(row.owner for row in rows if not row.is_free)
         assert list(stream.pending_by_delivery(group)) == sorted(rows, key=lambda row: row.delivered_ms)
         assert (stream.pending_count(group), stream.last_pending(group)) == (len(rows), rows[-1] if rows else None)
+        summary = PendingSummary(len(rows), rows[0].id, rows[-1].id, stream.pending_counts(group)) if rows else None
+        assert stream.pending_summary(group) == summary
         assert stream.consumer_count(group) == len(list(stream.consumers(group)))
 
 
