@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from respkv.commands.core.table import COMMANDS
 from respkv.peers.link import Link
-from respkv.reply import Reply
+from respkv.reply import Reply, RespError
+from respkv.resp.encoder import encode
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.batched.keyed import KeyedCommand
@@ -70,5 +71,9 @@ class TrailedBatch(PipelineBatch):
             self.connection.session.commands += count
             for args in self.commands[1:]:
                 self._stats.batched[COMMANDS[args[0]]] += 1
+        last, short_doubles = len(replies) - 1, self.connection.writer.short_doubles
         for index, reply in enumerate(replies):
-            super().put(index, reply)
+            if index == last or type(reply) is RespError:
+                super().put(index, reply)
+            else:  # it needs no measuring, because no trailing command runs after a large reply
+                self.replies[index] = encode(reply, self.protocol, short_doubles)
