@@ -253,7 +253,7 @@ def _corruption_seams(world: World) -> list[tuple[Any, str, Any]]:
 
     def has_intact_copy(self: ShardHandle, corruption: Damaged) -> bool:
         waits = ask(self, corruption)
-        if not waits and lacks_intact_copy(world, self, corruption.key):
+        if not waits and lacks_intact_copy(world, self.leadership, corruption.key):
             world.lacked_intact_copy_at = world.now
         return waits
 

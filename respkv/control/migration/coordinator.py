@@ -114,7 +114,7 @@ class HandoverCoordinator:
 
     def advance(self) -> None:
         """Takes the next step, if any, and tells each node whether its gate should be closed."""
-        closure, migration, group = self._closure, self._maps.current.copying, self._home.group
+        closure, migration, group = self._closure, self._maps.current.copying, self._home.leadership.group
         if closure is not None and closure.is_in_flight:
             self._announce(closure.request)
             return

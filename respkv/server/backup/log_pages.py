@@ -164,7 +164,7 @@ def _run_barrier(replica: Replica, done: Callable[[bool], None]) -> None:
     def finish(barrier: asyncio.Future[Reply]) -> None:
         timer.cancel()
         is_answered = not barrier.cancelled() and not isinstance(barrier.result(), RespError)
-        done(is_answered and handle.group is group and group.leader and group.term == term)
+        done(is_answered and handle.leadership.group is group and group.leader and group.term == term)
 
     barrier = awaited(partial(handle.query, barrier_read()))
     timer = barrier.get_loop().call_later(BARRIER_S, barrier.cancel)

@@ -79,6 +79,8 @@ def _is_dirty(router: SlotRouter, connection: Connection) -> bool:
         by_shard.setdefault(router.handle_of(client_key(key)[1]), []).append(each)
     for handle, watched in by_shard.items():
         machine = handle.state.reader
-        if machine is not None and not machine.are_unchanged_since_watch(watched, check_versions=handle.leads):
+        if machine is not None and not machine.are_unchanged_since_watch(
+            watched, check_versions=handle.leadership.leads
+        ):
             return True
     return False

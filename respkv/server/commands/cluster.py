@@ -134,7 +134,7 @@ def _offset(router: SlotRouter, shard: Shard, name: str) -> int:
 
     For this node it is the applied Raft index, and for another node the last index that it has acknowledged.
     """
-    group = router.handles[shard.id].group
+    group = router.handles[shard.id].leadership.group
     if group is None:
         return 0
     if name == router.node:

@@ -31,7 +31,7 @@ def _replicas(session: Session, router: SlotRouter) -> list[str]:
 
 def _offset(router: SlotRouter, node: str) -> int:
     """Returns the replication offset of this node or of one of its replicas: the sum of its log indexes."""
-    groups = [handle.group for handle in router.handles if handle.group is not None]
+    groups = [handle.leadership.group for handle in router.handles if handle.leadership.group is not None]
     return sum(max(0, group.applied - group.lag().get(node, 0)) for group in groups)
 
 

@@ -114,7 +114,7 @@ class ViewRouter:
     def _observe_first_leader(self, shard: int) -> None:
         """Notes that this node may have led `shard` before it started, unless the shard is in its first term."""
         self._unobserved.remove(shard)
-        leader = self._router.handles[shard].leader()
+        leader = self._router.handles[shard].leadership.leader()
         if leader is None or leader[1] != 1:
             self._lost_in.setdefault(shard, 0)
 

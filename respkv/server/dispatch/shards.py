@@ -93,7 +93,7 @@ def read_local(
     error, and ColdRead.
     """
     machine = handle.state.reader
-    if machine is None or handle.lease.lease_until <= (NEVER if is_held else now):
+    if machine is None or handle.leadership.lease.lease_until <= (NEVER if is_held else now):
         return NOT_LOCAL
     try:
         if keys is None and (large_value := machine.large_value(args)) is not None:
@@ -135,7 +135,7 @@ def read_together(
     counted: dict[LookupCounts, tuple[int, int]] = {}
     for handle, spec, args in reads:
         machine = handle.state.reader
-        if machine is None or handle.lease.lease_until <= (NEVER if is_held else now):
+        if machine is None or handle.leadership.lease.lease_until <= (NEVER if is_held else now):
             break
         counted.setdefault(machine.lookups, (machine.lookups.hits, machine.lookups.misses))
         try:

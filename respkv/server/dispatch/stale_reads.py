@@ -23,6 +23,7 @@ from respkv.server.clients.batches import PipelineBatch
 from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reads import ATTEMPTS_MAX
 from respkv.storage.errors import Damaged
 from respkv.storage.fetching import Fetch
@@ -36,10 +37,10 @@ CATCH_UP_POLL_S: Final = 0.001
 LAGGING_S: Final = 1.0  # how long reads do not wait for a follower that has failed to catch up
 
 
-def serves_stale_reads(handle: ShardHandle) -> bool:
+def serves_stale_reads(leadership: LeaderHint) -> bool:
     """Returns whether the local replica may answer after READONLY: it is a voting follower with a known leader."""
-    group = handle.group
-    if group is None or not handle.leadership.follows_log:
+    group = leadership.group
+    if group is None or not leadership.follows_log:
         return False
     return not group.is_learner and not group.leader and group.leader_id is not None
 
@@ -61,12 +62,12 @@ class StaleReads:
     def tick(self, view: ReportView) -> None:
         read = {shard for report in view.reports.values() for shard in report.stale_reads}
         for handle in self._handles:
-            if handle.group is not None:
-                handle.group.replicator.has_follower_reads = handle.shard in read
+            if handle.leadership.group is not None:
+                handle.leadership.group.replicator.has_follower_reads = handle.shard in read
 
     def begin(self, handle: ShardHandle) -> int:
         """Records a read, and returns the index that the follower should apply first, or 0."""
-        group, now = handle.group, self._now()
+        group, now = handle.leadership.group, self._now()
         assert group is not None
         began_at, _ = self._periods.get(handle.shard, (now, now))
         self._periods[handle.shard] = began_at, now
@@ -77,7 +78,7 @@ class StaleReads:
         """Reads `key` once the follower has applied the entry `index`, or after `CATCH_UP_S`."""
         handle, deadline = call.router.handle_of(key), self._now() + CATCH_UP_S
         yield call.sleep(0)
-        while handle.group is not None and handle.group.applied < index:
+        while handle.leadership.group is not None and handle.leadership.group.applied < index:
             if self._now() >= deadline:
                 self._lagging_until[handle.shard] = self._now() + LAGGING_S
                 break
@@ -103,7 +104,11 @@ def _read(call: MultiStepCall, key: bytes, fetch: Fetch | None) -> Steps[Reply]:
             yield partial(_wait_unless_hung, fetch)
             yield from call.begin()
             handle = call.router.handle_of(key)
-        if handle.state.reader is None or not serves_stale_reads(handle) or not (fetch is None or fetch.is_done):
+        if (
+            handle.state.reader is None
+            or not serves_stale_reads(handle.leadership)
+            or not (fetch is None or fetch.is_done)
+        ):
             break
         try:
             return handle.state.reader.read(for_shard(call.session, call.args), stale=True)

@@ -142,7 +142,7 @@ class Feed(Service):
         """Returns (shard, term) for each shard that this node leads, if a majority has recently confirmed that."""
         found = []
         for handle in self._handles:
-            group = handle.group
+            group = handle.leadership.group
             if group is None or not group.readable:
                 continue
             if not group.is_replicated or group.confirmed > self._now() - self._silence_s / 2:
@@ -215,7 +215,7 @@ class Feed(Service):
         If an entry commits after its leader has stepped down, its clients get replies, but no node reports its keys.
         """
         for handle, source in zip(self._handles, self._sources, strict=False):
-            if source is not None and handle.group is not None and handle.group.term > source[1]:
+            if source is not None and handle.leadership.group is not None and handle.leadership.group.term > source[1]:
                 self._drop_source(handle.shard)
 
     def link_down(self, peer: str) -> None:

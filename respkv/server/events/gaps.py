@@ -96,7 +96,7 @@ class GapDetector(Service):
     def on_role_change(self, shard: int) -> None:
         """Announces that this node has started or stopped leading `shard`."""
         handle = self._handles[shard]
-        group, machine = handle.group, handle.state.writer
+        group, machine = handle.leadership.group, handle.state.writer
         assert group is not None
         if group.leader:
             is_first = not group.log[-1][2]
@@ -142,7 +142,7 @@ class GapDetector(Service):
         if self._owed:
             self._messenger.send(peer, OwedNotice(0, 0, owes=True, has_gap=False))
         for (node, shard), term in self._terms.items():
-            if node == self._node and self._handles[shard].leads:
+            if node == self._node and self._handles[shard].leadership.leads:
                 self._messenger.send(peer, TermNotice(0, 0, shard, term, leads=True, has_gap=True))
 
     # -- as a subscriber's node

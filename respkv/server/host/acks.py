@@ -109,7 +109,7 @@ class Acks(Service):
     async def query(self, shard: int, index: int) -> Progress:
         """Returns (index, number of followers that have it), with 0 followers if the leader cannot be queried."""
         handle = self._handles[shard]
-        leader = handle.leader()
+        leader = handle.leadership.leader()
         if leader is None:
             return index, 0
         if leader[0] == self._node:
@@ -129,7 +129,7 @@ class Acks(Service):
 
     def _count(self, shard: int, index: int) -> Progress | None:
         """Returns (index, number of followers that have it), or None if this node does not lead the shard."""
-        group = self._handles[shard].group
+        group = self._handles[shard].leadership.group
         if group is None or not group.readable:
             return None
         last = group.log.last_index
@@ -152,5 +152,5 @@ class Acks(Service):
     def _response_to(self, message: AcksRequest) -> AcksResponse | AcksNotLeader:
         progress = self._count(message.shard, message.index)
         if progress is None:
-            return AcksNotLeader(message.shard, message.request, self._handles[message.shard].leader())
+            return AcksNotLeader(message.shard, message.request, self._handles[message.shard].leadership.leader())
         return AcksResponse(message.shard, message.request, *progress)

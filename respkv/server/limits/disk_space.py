@@ -30,6 +30,7 @@ from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Live
 from respkv.fileio.disk import Disk
+from respkv.raft.group import Group
 from respkv.raft.spool import NO_SPACE
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.admission import Restriction
@@ -63,9 +64,9 @@ def restriction_for(free_bytes: int, headroom_bytes: int) -> Restriction | None:
     return None
 
 
-def _is_writable(handle: ShardHandle) -> bool:
+def _is_writable(group: Group | None) -> bool:
     """Returns false if the replica's storage engine has failed, so that it would never finish reclaiming space."""
-    return handle.group is None or handle.group.follower.may_apply
+    return group is None or group.follower.may_apply
 
 
 class DiskSpaceMonitor:
@@ -115,13 +116,13 @@ class DiskSpaceMonitor:
         journal_errno = self._journal_errno()  # the reported space reflects neither a quota nor inodes
         is_journal_full, self.cause = journal_errno is not None, self.explain(journal_errno)
         surplus_from_bytes = config.disk_headroom_bytes + 2 * config.journal_segment_bytes
-        is_full = is_journal_full or not all(map(_is_writable, self._handles))
+        is_full = is_journal_full or not all(_is_writable(each.leadership.group) for each in self._handles)
         self._limit_spools(surplus_from_bytes, must_yield=is_full or free < surplus_from_bytes)
         free = 0 if is_journal_full else free + self._disk.expendable_bytes
         engines: list[Maintenance] = [
             handle.state.reader.engine
             for handle in self._handles
-            if handle.state.reader is not None and _is_writable(handle)
+            if handle.state.reader is not None and _is_writable(handle.leadership.group)
         ]
         for engine in engines:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
@@ -159,7 +160,7 @@ class DiskSpaceMonitor:
 
     def _limit_spools(self, reserve_bytes: int, *, must_yield: bool) -> None:
         for handle in self._handles:
-            if handle.group is not None and (spool := handle.group.spool) is not None:
+            if handle.leadership.group is not None and (spool := handle.leadership.group.spool) is not None:
                 spool.reserve_bytes = reserve_bytes
                 if must_yield:
                     spool.abandon(NO_SPACE)

@@ -331,7 +331,7 @@ class Evictor(Service):
         shard, db = replica.shard.id, replica.machine.db
         drops = db.track_drops()
         replica.cleanup.start()
-        if shard in self._evicting or not drops.knows_sizes or replica.handle.group is None:
+        if shard in self._evicting or not drops.knows_sizes or replica.handle.leadership.group is None:
             return True
         memory, data, samples, cutoff = demand()
         key_count = len(replica.engine)
@@ -381,7 +381,7 @@ class Evictor(Service):
         """Tells the other nodes which of the shards led here are full, and which have stopped being so."""
         now = self._now()
         full = {each.shard for each in self._handles if each.admission.in_force("memory", ("node", "majority"))}
-        led = {shard for shard in full if self._handles[shard].leads}
+        led = {shard for shard in full if self._handles[shard].leadership.leads}
         for shard in sorted(self._announcing - full):
             self._broadcast(ShardFull(shard, False))
         if led and (led != self._announcing or now >= self._next_announcement_at):

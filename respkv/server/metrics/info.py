@@ -376,7 +376,7 @@ def search(sources: MetricSources) -> Fields:
 
 
 def keyspace(sources: MetricSources, *, cluster_view: bool) -> Fields:
-    led = [replica for replica in sources.replicas if replica.handle.leads]
+    led = [replica for replica in sources.replicas if replica.handle.leadership.leads]
     replicas = led if cluster_view and led else sources.replicas
     for replica in replicas:
         replica.machine.update_read_time()

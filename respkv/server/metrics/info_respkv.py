@@ -155,7 +155,7 @@ def respkv(sources: MetricSources) -> Fields:
 
 def _busy_shards(sources: MetricSources) -> list[int]:
     """Returns the shards that the rounds of this node, as the coordinator, use enough to attract their leaders."""
-    if (home := sources.handles[COORDINATOR_SHARD].group) is None:
+    if (home := sources.handles[COORDINATOR_SHARD].leadership.group) is None:
         return []
     round_trip_s = max(map(home.replicator.shortest_round_trip_s, home.configuration.voters), default=0.0)
     handles = (sources.handles[shard.id] for shard in sources.router.topology.live_shards)

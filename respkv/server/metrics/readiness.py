@@ -65,14 +65,14 @@ class _LeaderContact:
 
     def note_commit(self, term: int, index: int) -> None:
         """Takes a leader's commit index as the goal of `entries_behind`, once in each election timeout."""
-        group, now = self._handle.group, self._clock.now()
+        group, now = self._handle.leadership.group, self._clock.now()
         if group is not None and term == group.term and now - self._committed_at >= self._timeout_s:
             self._committed, self._committed_at = index, now
 
     @property
     def entries_behind(self) -> int:
         """How many committed entries the local voter lacks. It is 0 if it has had no disk space for them."""
-        group = self._handle.group
+        group = self._handle.leadership.group
         if not self._committed or group is None or not group.is_voter or group.leader or group.follower.is_behind:
             return 0
         return max(0, self._committed - group.applied)
@@ -96,14 +96,14 @@ class _LeaderContact:
             self._seen_at = now
         if now - self._seen_at < GRACE_TIMEOUTS * self._timeout_s:
             return None
-        if (group := self._handle.group) is not None and group.leader and group.applied < group.commit:
+        if (group := self._handle.leadership.group) is not None and group.leader and group.applied < group.commit:
             return f"applying the log of shard {self.shard.id} ({group.commit - group.applied} entries left)"
         return f"no contact with a leader of shard {self.shard.id}"
 
     @property
     def is_leader(self) -> bool:
         """Whether the local replica is an established leader, and is not being removed."""
-        group = self._handle.group
+        group = self._handle.leadership.group
         return group is not None and group.leader and group.readable and self._node in self.shard.replicas
 
     @property
@@ -113,7 +113,7 @@ class _LeaderContact:
         Always false for a shard with a single voter, which has no redundancy to protect. After disaster recovery, every
         node may be copying the data of such a shard, and must still become ready so that clients can reach it.
         """
-        group = self._handle.group
+        group = self._handle.leadership.group
         return not is_voting(group) and (group is None or len(group.configuration.voters) != 1)
 
     def _check_links(self) -> str | None:
@@ -122,7 +122,7 @@ class _LeaderContact:
         Losing both also ends the grace period: a node without a replica only guesses the leader, and its next guess
         must not make it ready without new evidence.
         """
-        shard, leader = self.shard, self._handle.leader()
+        shard, leader = self.shard, self._handle.leadership.leader()
         reachable = sum(name == self._node or name in self._links for name in shard.replicas)
         if 2 * reachable > len(shard.replicas) or (leader is not None and leader[0] in self._links):
             return None
@@ -130,7 +130,7 @@ class _LeaderContact:
         return f"cut off from the majority of shard {shard.id}: reaches {reachable} of {len(shard.replicas)} replicas"
 
     def _replica_has_leader(self) -> bool:
-        group = self._handle.group
+        group = self._handle.leadership.group
         if group is None or group.is_learner or not self._handle.leadership.follows_log:
             return False
         if group.leader:
@@ -139,7 +139,7 @@ class _LeaderContact:
 
     def _needs_probe(self) -> bool:
         """Whether this node must probe the leader, because it has no voting replica with an election timer."""
-        group = self._handle.group
+        group = self._handle.leadership.group
         if group is None or not self._handle.leadership.follows_log:
             return True
         return group.is_learner and group.leader_id is not None

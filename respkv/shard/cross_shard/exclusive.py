@@ -51,7 +51,7 @@ class ExclusiveRound:
     def start(self, body: Body, done: Done) -> None:
         """Executes `body` as soon as shard 0 has applied its whole log. `done` may be called before this returns."""
         self.review()
-        if not self._home.leads:
+        if not self._home.leadership.leads:
             done(errors.cluster_down("this node does not lead shard 0"))
         elif self._job is not None:
             done(errors.cluster_down("another handover is in progress"))
@@ -79,13 +79,13 @@ class ExclusiveRound:
             return
         if job.is_applied:
             self._finish(job, None)
-        elif not home.leads or home.leadership.term != job.term:
+        elif not home.leadership.leads or home.leadership.term != job.term:
             reason = "shard 0's leader has changed"
             self._finish(job, errors.timeout(reason) if job.is_proposed else errors.cluster_down(reason))
 
     @property
     def _is_caught_up(self) -> bool:
-        group = self._home.group
+        group = self._home.leadership.group
         assert group is not None
         is_idle = not group.appending and group.transferring is None
         return group.readable and group.applied == group.log.last_index and is_idle

@@ -63,7 +63,7 @@ class Dropper:
 
     def _due(self) -> tuple[Reader, int, int] | None:
         """Identifies the drop that this node should run now, by engine, term and drop id. None if there is none."""
-        group, machine = self._handle.group, self._handle.state.writer
+        group, machine = self._handle.leadership.group, self._handle.state.writer
         if group is None or machine is None or not group.readable or machine.engine.closed:
             return None
         record = machine.db.slot_record

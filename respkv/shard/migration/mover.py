@@ -151,7 +151,7 @@ class Mover:
 
     def _leading(self) -> Machine | None:
         """Returns the shard's state machine if this node leads it and has applied an entry of its term."""
-        group = self._handle.group
+        group = self._handle.leadership.group
         return self._handle.state.writer if group is not None and group.readable else None
 
     def _outgoing(self) -> tuple[Move, Machine] | None:

@@ -66,7 +66,7 @@ class GarbageCollector:
             await self._worker.pause()
 
     async def _remove_orphans(self, machine: Machine) -> None:
-        handle, group = self._handle, self._handle.group
+        handle, group = self._handle, self._handle.leadership.group
         if group is None or not group.leader:
             machine.db.stop_tracking_drops()
             return

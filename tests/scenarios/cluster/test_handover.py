@@ -273,7 +273,7 @@ def test_a_removed_shard_gets_no_more_withdrawals_or_probes(two_shards: Sim) -> 
     # A node that is cut off learns of the move only after the removal.
     with patch.object(node.server.gate, "reroute_blocked"), patch.object(node.handles[1].blocked, "_register"):
         handovers.complete()
-        sim.run_until(lambda: node.handles[1].group is None)
+        sim.run_until(lambda: node.handles[1].leadership.group is None)
     sim.act("a", lambda: node.server.gate.reroute_blocked(range(SLOTS)))
     assert str(client.reply()).startswith("TIMEOUT")
     assert (client.reply(), len(node.handles[1].blocked)) == (b"PONG", 0)

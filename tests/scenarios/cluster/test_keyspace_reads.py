@@ -66,7 +66,7 @@ def test_the_reads_commit_nothing_and_a_random_key_needs_no_round():
         client, (key,) = sim.connect("c"), sim.keys_of_shard(1)
         assert client.pipeline("RANDOMKEY", f"SET {key} 1") == [None, b"OK"]
         sim.run(0.2)
-        logs = [sim.handle("a", shard).group.log for shard in range(3)]
+        logs = [sim.handle("a", shard).leadership.group.log for shard in range(3)]
         indexes, requests = [log.last_index for log in logs], sim.record(EXECUTE)
         assert (client("RANDOMKEY"), requests) == (key.encode(), [])
         assert (client("DBSIZE"), client("KEYS *")) == (1, [key.encode()])

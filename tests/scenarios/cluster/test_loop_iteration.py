@@ -208,7 +208,7 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(sim: Sim)
     run_iteration(sim)
     assert events == ["sent", "synced", "answered", "sent", "applied", "sent"]
     assert sim.act("a", lambda: handle.state.get_plain(bucket_of(b"key"), b"key")) == b"value"
-    assert handle.group.lease_until > sim["a"].clock()  # the lease is valid after the apply
+    assert handle.leadership.group.lease_until > sim["a"].clock()  # the lease is valid after the apply
 
 
 @pytest.mark.parametrize("own", [True, False])

@@ -305,7 +305,7 @@ def test_an_execution_that_waits_for_the_log_times_out_as_not_applied():
     with Sim(cluster_timeout_ms=300) as sim:
         acks, first, waiting = suspend_behind(sim, "INCR k")
         assert (first.outcomes(), waiting.outcomes()[-1]) == (["TIMEOUT"], "CLUSTERDOWN")
-        assert sim.handle("a").leads
+        assert sim.handle("a").leadership.leads
         acks.release()
         sim.wait_caught_up()
         assert sim.call(sim.leader(), "EXISTS other") == 0
@@ -318,7 +318,7 @@ def test_a_leader_without_a_majority_answers_a_waiting_execution_at_its_deadline
         _, _, waiting = suspend_behind(sim, "INCR k")
         sim.isolate("a")
         sim.run(timeout_s - 0.1)
-        assert sim.handle("a").leads == (timeout_s < 1)
+        assert sim.handle("a").leadership.leads == (timeout_s < 1)
         sim.run(0.3)
         assert not sim.handle("a").inflight.queue
         assert waiting.outcomes()[-1] == "CLUSTERDOWN"
@@ -332,7 +332,7 @@ def test_a_leadership_transfer_waits_for_an_execution_that_waits_for_the_log():
             sim.act("a", lambda: sim.replica("a").transfers.review(placed="b"))
             acks.release()
             assert (first.reply(), waiting.outcomes()[-1], counts[b"DEL"]) == (1, [1, 2], 1)
-        sim.run_until(lambda: sim.handle("b").leads)
+        sim.run_until(lambda: sim.handle("b").leadership.leads)
 
 
 @pytest.mark.parametrize("through", "ab")

@@ -80,9 +80,9 @@ def test_forwarded_writes_between_messages_share_their_commits(events, is_ordere
 def test_an_idle_tracking_client_costs_other_pipelines_no_commits():
     with Sim() as sim, sim.connect("b") as idle:
         idle.pipeline("HELLO 3", "CLIENT TRACKING ON")
-        before = sim.handle("a").group.applied
+        before = sim.handle("a").leadership.group.applied
         sim.connect("a").pipeline(*["SET key 1", "PUBLISH news 1"] * 100)
-        assert sim.handle("a").group.applied - before <= 3
+        assert sim.handle("a").leadership.group.applied - before <= 3
 
 
 def test_a_later_subscription_does_not_get_the_message():

@@ -23,7 +23,7 @@ def fire(sim, node, kinds, count, end="FIN", pause_s=0.0005):
     """Returns the list that `count` clients have pushed their numbers to, and the commits of its shard."""
     shards = len(sim[node].server.handles)
     (key,), (other,) = sim.keys_of_shard(1 % shards), sim.keys_of_shard(2 % shards, 2)[1:]
-    group = sim.handle("a", 1 % shards).group
+    group = sim.handle("a", 1 % shards).leadership.group
     first = group.applied
     for number in range(count):
         lines = WRITES[kinds[number % len(kinds)]]

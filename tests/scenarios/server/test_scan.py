@@ -166,5 +166,8 @@ def test_a_scan_of_the_only_shard_sees_the_writes_before_it_in_its_pipeline() ->
 def test_a_deposed_leader_of_the_only_shard_does_not_answer() -> None:
     with Sim() as sim:
         sim.isolate("a")
-        sim.run_until(lambda: sim.replica("b").handle.leads or sim.replica("c").handle.leads, "another node leads")
+        sim.run_until(
+            lambda: sim.replica("b").handle.leadership.leads or sim.replica("c").handle.leadership.leads,
+            "another node leads",
+        )
         assert sim.send("a", "SCAN 0").outcome() == "CLUSTERDOWN"

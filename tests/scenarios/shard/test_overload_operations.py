@@ -68,7 +68,7 @@ def test_commands_that_are_retried_after_an_election_still_take_turns(sim):
         for depth in (20, 21, 45):  # each fills a batch that may be in flight with the earlier ones
             sim.send(node, *[PAIR[0]] * depth)
             sim.run(0.01)
-    sim.run_until(lambda: any(sim.handle(node).leads for node in "bc"))
+    sim.run_until(lambda: any(sim.handle(node).leadership.leads for node in "bc"))
     sim.run(0.3)
     for node in "bc":
         assert sim.send(node, "SET key value").outcome(within_s=0.4) == b"OK"

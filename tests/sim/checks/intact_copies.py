@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.replica.replacement import able_successors
 from tests.sim.checks.excuses import ANY_FAULT, FAULT_MARGIN_S, Cause
 from tests.sim.world import World
 
 
-def lacks_intact_copy(world: World, handle: ShardHandle, key: bytes | None) -> bool:
+def lacks_intact_copy(world: World, leadership: LeaderHint, key: bytes | None) -> bool:
     """Returns whether no other available replica of the shard has `key`, or all data if the key is unknown."""
-    parameters, group = world.parameters, handle.group
-    if not handle.leads:
-        return parameters.corrupts and len(world.cluster_map.placement[handle.shard]) == 1
+    parameters, group = world.parameters, leadership.group
+    if not leadership.leads:
+        return parameters.corrupts and len(world.cluster_map.placement[leadership.shard]) == 1
     # A follower cannot take over if it has halted, or if it needs a snapshot.
-    replicas, successors = world.replicas_of(handle.shard), able_successors(group)
+    replicas, successors = world.replicas_of(leadership.shard), able_successors(group)
     lagging = {each.group.id for each in replicas if each.group.log.last_index < group.log.base_index}
     for name in group.other_voters:
-        is_hit = parameters.corrupts and world.corruption.has_hit(name, handle.shard, key)
+        is_hit = parameters.corrupts and world.corruption.has_hit(name, leadership.shard, key)
         if not is_hit and (name in successors or not (name in lagging or _is_unavailable(world, name, group.id))):
             return False
     if parameters.corrupts:

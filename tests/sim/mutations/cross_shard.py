@@ -64,7 +64,7 @@ def plain_sets_while_prepared(replace: Replace) -> None:
 @mutation("a new leader proposes plain SETs before its first entry is applied")
 def sets_before_first_entry(replace: Replace) -> None:
     advance = Participant.advance
-    replace(Participant, "advance", lambda self: self._handle.group.readable and advance(self))
+    replace(Participant, "advance", lambda self: self._handle.leadership.group.readable and advance(self))
     replace(LeaderRole, "_knows_slot_epoch", property(lambda _self: True))  # it holds the same SETs back
 
 

@@ -40,12 +40,12 @@ def direct_call_on_deposed_leader(replace: Replace) -> None:
 
     @wrap(replace, Participant, "_decline")
     def decline(original: Any, self: Participant, coordinator: str, round_id: int) -> None:
-        if coordinator != self._node or self._handle.leads or not round_id:
+        if coordinator != self._node or self._handle.leadership.leads or not round_id:
             original(self, coordinator, round_id)
 
     @wrap(replace, Participant, "call")
     def call(original: Any, self: Participant, round_id: int, commands: Any, size: int) -> Any:
-        if self._handle.leader_role is None or self._handle.leads:
+        if self._handle.leader_role is None or self._handle.leadership.leads:
             return original(self, round_id, commands, size)
         deposed.add((self._shard, round_id))
         self._role.execution.abandon()

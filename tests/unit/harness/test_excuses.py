@@ -213,11 +213,11 @@ def test_a_corruption_error_needs_a_leader_without_an_intact_copy_at_that_time(w
 def test_a_leader_may_disregard_an_intact_copy_only_during_a_fault(world, monkeypatch, fault, is_excused):
     """Node `a` leads, and only `c` has the key."""
     monkeypatch.setattr(intact_copies, "able_successors", lambda _group: [])
-    handle = SimpleNamespace(leads=True, shard=0, group=SimpleNamespace(id="a", other_voters="bc"))
+    leadership = SimpleNamespace(leads=True, shard=0, group=SimpleNamespace(id="a", other_voters="bc"))
     world.corruption.flips.append(Flip(world.nodes["b"], 0, "file", 0, 0, frozenset({(0, b"k")})))
     cause, node = fault
     world.excuses.note(cause, world.now, node)
-    assert intact_copies.lacks_intact_copy(world, handle, b"k") == is_excused
+    assert intact_copies.lacks_intact_copy(world, leadership, b"k") == is_excused
 
 
 @pytest.mark.parametrize(

@@ -85,7 +85,8 @@ def test_a_silent_or_disconnected_replica_is_skipped() -> None:
 
 def test_a_follower_responds_with_its_leader() -> None:
     peers = FakePeers("a", "x")
-    follower: Any = SimpleNamespace(group=SimpleNamespace(readable=False), leader=lambda: ("b", 3))
+    leadership = SimpleNamespace(group=SimpleNamespace(readable=False), leader=lambda: ("b", 3))
+    follower: Any = SimpleNamespace(leadership=leadership)
     peers.add(Acks([follower], peers.messenger, DEFAULT_TUNABLES))
     peers.receive("x", [ACKS_REQUEST, 0, 5, 0])
     assert peers.sent == [("x", (ACKS_NOT_LEADER, 0, 5, ("b", 3)))]

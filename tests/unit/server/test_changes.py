@@ -45,7 +45,10 @@ class Node:
             SimpleNamespace(leader=shard in led, readable=shard in led, is_replicated=True, confirmed=time.now, term=3)
             for shard in range(SHARDS)
         ]
-        handles = [SimpleNamespace(shard=shard, group=self.groups[shard]) for shard in range(SHARDS)]
+        handles = [
+            SimpleNamespace(shard=shard, leadership=SimpleNamespace(group=self.groups[shard]))
+            for shard in range(SHARDS)
+        ]
         self.messages = PeerMessages(self.peers.messenger, time.clock, DEFAULT_TUNABLES)
         slots = [slot % SHARDS for slot in range(16384)]
         self.tracking = Tracking(self.clients, outbox, slots, SHARDS, "life")  # type: ignore[arg-type]

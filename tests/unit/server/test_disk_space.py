@@ -31,7 +31,7 @@ class Shard:
         self.admission = self
         self.restrictions: list[Any] = []
         self.state = MagicMock()
-        self.group = MagicMock()
+        self.leadership = MagicMock()
 
     def refuse(self, resource: str, refusal: Any) -> None:
         assert resource == "disk"

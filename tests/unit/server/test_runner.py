@@ -66,7 +66,7 @@ class Shard(Batcher):
         super().__init__(stopped_clock(), DEFAULT_TUNABLES, owner=self)
         self.batcher = self
         self.budget = Budget(stopped_clock())
-        self.state = self.reader = self
+        self.state = self.reader = self.leadership = self
         self.fetcher = Fetcher()
         self.tunables = DEFAULT_TUNABLES
         self.traffic = SimpleNamespace(local=[0, 0])

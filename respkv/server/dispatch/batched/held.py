@@ -47,7 +47,7 @@ class HeldReads:
     def is_needed(self, now: float) -> bool:
         """Whether this node leads a shard that could answer reads now, but for its lack of a lease."""
         for handle in self._router.owning_handles:  # noqa: SIM110 - `any` costs three times as much
-            if NEVER < handle.lease.lease_until <= now:
+            if NEVER < handle.leadership.lease.lease_until <= now:
                 return True
         return False
 
@@ -95,7 +95,7 @@ class HeldReads:
             if _is_full(held):
                 return 0
         if (only := self._router.only_handle) is not None:
-            shards = [only] if NEVER < only.lease.lease_until <= now else []
+            shards = [only] if NEVER < only.leadership.lease.lease_until <= now else []
         else:
             shards = _without_lease(self._readable_shards(resolved, commands), now)
         if not shards:
@@ -121,7 +121,7 @@ class HeldReads:
         """Returns the shards of the commands, or none unless this node can read from all of them."""
         shards: dict[ShardHandle, None] = {}
         for handle in chain.from_iterable(map(self._shards_of, resolved, commands)):
-            if handle.lease.lease_until == NEVER:
+            if handle.leadership.lease.lease_until == NEVER:
                 return ()
             shards[handle] = None
         return shards
@@ -179,4 +179,4 @@ def _is_full(held: Collection[tuple[bytes, list[list[bytes]]]]) -> bool:
 
 
 def _without_lease(shards: Collection[ShardHandle], now: float) -> list[ShardHandle]:
-    return [handle for handle in shards if handle.lease.lease_until <= now]
+    return [handle for handle in shards if handle.leadership.lease.lease_until <= now]

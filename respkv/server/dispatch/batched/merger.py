@@ -48,6 +48,7 @@ from respkv.server.session.request import Request
 from respkv.server.session.session import REPLY_SKIP, Session
 from respkv.server.session.transaction import Transaction
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.state.scripts import runs_scripts
 
@@ -276,7 +277,7 @@ class Merger:
         """
         coordinator = self._router.handles[COORDINATOR_SHARD]
         return (
-            _leader_of(handle) != _leader_of(coordinator)
+            _leader_of(handle.leadership) != _leader_of(coordinator.leadership)
             or handle.admission.restriction != coordinator.admission.restriction
         )
 
@@ -327,8 +328,8 @@ def _blocks(spec: Spec, args: list[bytes]) -> bool:
     return "blocking" in spec.flags and wait_of(args) is not None
 
 
-def _leader_of(handle: ShardHandle) -> str | None:
-    return None if (leader := handle.leader()) is None else leader[0]
+def _leader_of(leadership: LeaderHint) -> str | None:
+    return None if (leader := leadership.leader()) is None else leader[0]
 
 
 def _count_waits(units: list[Unit]) -> int:

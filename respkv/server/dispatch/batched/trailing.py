@@ -19,14 +19,15 @@ from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.route import BatchedRoute
 from respkv.server.metrics.stats import Stats
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.blocking import TRAILING_SINCE_PROTOCOL, has_trailing_replies
 
 TRAILING_MAX: Final = 64  # if every command blocks, each is sent this many times in vain
 
 
-def leader_takes_trailing(handle: ShardHandle, links: Mapping[str, Link]) -> bool:
+def leader_takes_trailing(leadership: LeaderHint, links: Mapping[str, Link]) -> bool:
     """Whether the shard's leader knows trailing commands, and also the next one, to which a batch may be sent again."""
-    if not (handle.leads or ((leader := handle.leader()) is not None and leader[0] in links)):
+    if not (leadership.leads or ((leader := leadership.leader()) is not None and leader[0] in links)):
         return False
     return all(link.greeting.protocol >= TRAILING_SINCE_PROTOCOL for link in links.values())
 

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from respkv import errors
 from respkv.commands.core.args import integer, parse_timeout_ms
+from respkv.raft.group import Group
 from respkv.reply import Reply, RespError
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.flow_control import HELD
@@ -64,7 +65,8 @@ class ImpliedWaits:
             followers, timeout_ms = integer(args[-2]), parse_timeout_ms(args[-1])
         except RespError:
             return None
-        if not 0 <= followers <= min(map(_followers_of_majority, self._router.owning_handles)):
+        groups = (handle.leadership.group for handle in self._router.owning_handles)
+        if not 0 <= followers <= min(map(_followers_of_majority, groups)):
             return None
         return ImpliedWait(command, args, Synced(int(args[1]) if is_aof else 0, followers), timeout_ms / 1000, [])
 
@@ -108,6 +110,6 @@ class ImpliedWaits:
         return reply if is_reached or has_own_timeout else errors.cluster_down()
 
 
-def _followers_of_majority(handle: ShardHandle) -> int:
+def _followers_of_majority(group: Group | None) -> int:
     """Returns how many followers have a committed entry at least, as far as this node knows."""
-    return 0 if handle.group is None else len(handle.group.configuration.voters) // 2
+    return 0 if group is None else len(group.configuration.voters) // 2

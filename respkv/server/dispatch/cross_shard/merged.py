@@ -212,7 +212,7 @@ class MergedPipeline:
         if self._order.orders_messages(self._call.session) and self._order.may_publish_through_leader():
             return units
         handles = _shards_of(units)
-        if (handles.pop() if len(handles) == 1 else self._route.router.handles[COORDINATOR_SHARD]).leads:
+        if (handles.pop() if len(handles) == 1 else self._route.router.handles[COORDINATOR_SHARD]).leadership.leads:
             return units
         for at in range(first_message + 1, len(units)):
             if self._must_follow_messages(units[at]):

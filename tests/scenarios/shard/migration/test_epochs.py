@@ -227,11 +227,11 @@ def serves_stale_reads(sim, name):
 @pytest.mark.slow
 def test_immediate_reads_need_the_map_that_matches_the_replica(sim):
     leader = sim.handle("b", 1)
-    assert (leader.lease.lease_until > NEVER, serves_stale_reads(sim, "c")) == (True, True)
+    assert (leader.leadership.lease.lease_until > NEVER, serves_stale_reads(sim, "c")) == (True, True)
     hand_over(sim)
-    assert (leader.lease.lease_until > NEVER, serves_stale_reads(sim, "c")) == (False, False)
+    assert (leader.leadership.lease.lease_until > NEVER, serves_stale_reads(sim, "c")) == (False, False)
     adopt_map(sim)
-    assert (leader.lease.lease_until > NEVER, serves_stale_reads(sim, "c")) == (True, True)
+    assert (leader.leadership.lease.lease_until > NEVER, serves_stale_reads(sim, "c")) == (True, True)
 
 
 @pytest.mark.slow
