@@ -14,6 +14,7 @@ READS = {
     "RPUSH k a": "LRANGE k 0 -1|LRANGE k 5 6|LPOS k a COUNT 0",
     "GEOADD k 1 1 m": "GEOHASH k m|GEOPOS k m",
     "SET k v": "BITFIELD_RO k GET u8 0|GETRANGE k 0 -1",
+    "XADD k 1 f v": "XRANGE k - +|XRANGE k 2 +|XREAD STREAMS k 0|XREAD STREAMS k 1",
 }
 
 
