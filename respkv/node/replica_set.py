@@ -201,7 +201,7 @@ class ReplicaSet:
                 self._drop(number)
             elif replica.is_removed:
                 replica.handle.leadership.retire()
-                if not replica.handle.needs_replica and self._server.may_drop(number):
+                if not replica.handle.inflight.needs_log and self._server.may_drop(number):
                     self._drop(number)
         while self._newly_removed:
             number = self._newly_removed.pop()

@@ -144,7 +144,7 @@ class Scheduler:
         dirty, self._dirty = self._dirty, []
         batched = 0
         for replica in dirty:
-            batched += replica.handle.batched
+            batched += replica.handle.batcher.batched
             if replica.leader_role.execution.is_suspended:
                 server.send_queued()  # the next slice of the suspended command takes several milliseconds
                 if replica.leader_role.execution.is_slow:  # it may have steps that cannot be split

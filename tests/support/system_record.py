@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 from respkv.keyspace.system import NONE, SystemRecord
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Admission
@@ -21,7 +23,7 @@ class Shard:
         self.competing: list[bytes] = []
         self.error: RespError | None = None
         self.admission = Admission()
-        self.timeout_s = LONG_S
+        self.batcher = SimpleNamespace(timeout_s=LONG_S)
 
     def submit(self, args, on_reply):
         if self.competing:

@@ -164,7 +164,7 @@ class HandoverCoordinator:
         record = SystemRecord(successor.revision, successor.to_bytes())
         handover = Handover(move_of(migration), successor.topology.epoch, current.revision, record)
         self._closures += 1
-        request = CloseGate(0, term, self._closures, migration.id, self._limit_s + self._home.timeout_s)
+        request = CloseGate(0, term, self._closures, migration.id, self._limit_s + self._home.batcher.timeout_s)
         log.info("gates_closing", migration=migration.id, limit_ms=round(self._limit_s * 1000))
         return _GateClosure(request, handover, successor, report.keys, self._now() + self._limit_s)
 
@@ -204,7 +204,7 @@ class HandoverCoordinator:
         self._closure, self.problem = None, reason
         self._stats.handover_retries += 1
         self._retry_at = self._now() + BACKOFF_FACTOR * self._limit_s
-        self._limit_s = min(2 * self._limit_s, max(self._home.timeout_s, self._first_limit_s))
+        self._limit_s = min(2 * self._limit_s, max(self._home.batcher.timeout_s, self._first_limit_s))
         log.info("handover_postponed", migration=closure.request.migration, reason=reason)
 
 

@@ -251,7 +251,9 @@ class SharedUsers(Service):
     ) -> None:
         reply: Reply = errors.internal()
         try:
-            async with asyncio.timeout(self._handle.timeout_s * 2):  # the proposal times out within half of this
+            async with asyncio.timeout(
+                self._handle.batcher.timeout_s * 2
+            ):  # the proposal times out within half of this
                 await self._committer.write_digests()  # ACL LOAD or SAVE may have changed it
                 reply = await self._try_change(transform, salvages, saved)
         except RespError as error:

@@ -143,7 +143,7 @@ class Fences:
                 late.send_barrier()
 
     def _new_deadline(self) -> float:
-        return self._now() + self._router.handles[0].timeout_s
+        return self._now() + self._router.handles[0].batcher.timeout_s
 
     # -- holding
 

@@ -98,7 +98,7 @@ def test_an_endless_script_releases_the_other_shards_and_can_be_killed(node: Nod
 def test_a_script_may_hold_shards_beyond_the_cluster_timeout_while_it_makes_progress(node: Node) -> None:
     script = "for _ = 1, tonumber(ARGV[2]) do redis.call('INCR', ARGV[1]) end return redis.call('GET', ARGV[1])"
     client = node.send(["EVAL", script, 0, node.b, 250])
-    assert not client.socket.wait(1.5 * node.core.handles[0].timeout_s)
+    assert not client.socket.wait(1.5 * node.core.handles[0].batcher.timeout_s)
     assert client.reply() == b"250"
     client.send(["EVAL", script, 0, node.b, 10**9])
     assert not client.socket.wait(HOLD_S_MAX)

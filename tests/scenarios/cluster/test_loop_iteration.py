@@ -101,9 +101,9 @@ def test_a_write_to_a_remote_shard_that_arrives_during_a_sync_is_forwarded_at_on
         sync_inline(sim["a"])
         before(node.journal_sync.syncer, "_sync", lambda *_: remote.write(caller, 0, incr))
         sim.act("a", lambda: local.handle.submit([b"INCR", sim.keys_of_shard(local.shard.id)[0].encode()]))
-        sim.run_until(lambda: remote.batched)
+        sim.run_until(lambda: remote.batcher.batched)
         sim.run(0)
-        assert not remote.batched
+        assert not remote.batcher.batched
 
 
 def test_a_replica_that_a_reply_wakes_after_a_sync_runs_again(sim: Sim) -> None:
@@ -262,20 +262,20 @@ def test_a_large_write_extends_its_deadline(sim: Sim) -> None:
     handle = sim.handle("a")
     client = sim.send("a", f"SETRANGE key {32 << 20} end")
     [proposal] = sim.run_until(lambda: handle.inflight.proposals).values()
-    assert proposal.batches[0].deadline > sim["a"].clock() + handle.timeout_s + 2
+    assert proposal.batches[0].deadline > sim["a"].clock() + handle.batcher.timeout_s + 2
     assert client.reply() == (32 << 20) + 3
 
 
 def test_queued_commands_do_not_time_out_while_slow_commands_make_progress() -> None:
     with Sim(nodes=1, tunables=Tunables(slow_run_s=-1)) as sim:  # each entry takes only one command
         handle, began, replies = sim.handle("a"), sim.world.now, []
-        sim.slow_disk("a", handle.timeout_s / 5)
+        sim.slow_disk("a", handle.batcher.timeout_s / 5)
         for _ in range(30):
             replies.append(submit(sim, "a", "INCR k"))
             sim.act("a", partial(handle.inflight.close, handle.batcher))
         sim.run_until(lambda: all(replies))
         assert replies == [[number] for number in range(1, 31)]
-        assert sim.world.now - began > 3 * handle.timeout_s
+        assert sim.world.now - began > 3 * handle.batcher.timeout_s
 
 
 def test_a_follower_decodes_an_entry_once() -> None:

@@ -49,7 +49,7 @@ def test_a_leader_whose_clock_stands_still_can_be_confirmed():
 @finds("single_voter_without_lease")
 def test_a_single_voter_answers_reads_at_once():
     with Sim(nodes=1) as sim:
-        assert sim.handle("a").serves_reads
+        assert sim.handle("a").reads.are_immediate
 
 
 @finds("reads_without_majority")

@@ -28,9 +28,9 @@ all_pipelines = pytest.mark.parametrize("commands", PIPELINES.values(), ids=PIPE
 def test_reads_are_confirmed_by_default_and_a_single_voter_needs_no_confirmation():
     with Sim() as sim:
         assert sim.info("a")["read_mode"] == "readindex"
-        assert not sim.handle("a").serves_reads
+        assert not sim.handle("a").reads.are_immediate
     with Sim(nodes=1) as sim:
-        assert sim.handle("a").serves_reads
+        assert sim.handle("a").reads.are_immediate
 
 
 @all_pipelines

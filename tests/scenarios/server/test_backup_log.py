@@ -108,7 +108,7 @@ def test_a_node_without_a_cluster_id_asks_to_retry(sim: Sim, monkeypatch: pytest
 def test_a_deposed_leader_promptly_returns_an_incomplete_page() -> None:
     with Sim() as sim:
         sim.isolate("a")
-        sim.run_until(lambda: not sim.handle("a").serves_reads, "the lease has expired")
+        sim.run_until(lambda: not sim.handle("a").reads.are_immediate, "the lease has expired")
         assert sim.replica("a").group.leader
         wire = sim.send("a", "BACKUP LOG 0 1")
         sim.run(0.3)

@@ -13,7 +13,7 @@ UNLOGGED = bytes(DEFAULT_TUNABLES.entry_reads_bytes_max + 1)  # as the reply to 
 FAULTS = {
     "broken link": lambda sim: sim.disconnect("a", "c"),
     "new leader": lambda sim: sim.isolate("a"),
-    "timeout": lambda sim: sim.run(sim.handle("c").timeout_s),
+    "timeout": lambda sim: sim.run(sim.handle("c").batcher.timeout_s),
 }
 
 
@@ -119,7 +119,7 @@ def test_a_blocked_client_gets_its_element_once_if_the_leader_does_not_report_it
         serve_through_log(sim, client, f"BLPOP queue {timeout}")
         assert is_silent(client, 0.5)
         FAULTS[fault](sim)
-        assert not is_silent(client, sim.handle("c").timeout_s - 1)
+        assert not is_silent(client, sim.handle("c").batcher.timeout_s - 1)
         assert client.reply() == [b"queue", b"job"]
         assert sim.call("b", "LRANGE queue 0 -1") == [b"next"]
 
@@ -157,7 +157,7 @@ def outlast_timeout(sim):
     """Announces that the oldest response is very large, and lets the cluster timeout pass."""
     handle = sim.handle("c")
     sim.deliver("a", "c", Delayed(0, min(handle.inflight.forwards), 500 << 20).wire())
-    sim.run(handle.timeout_s + 1)
+    sim.run(handle.batcher.timeout_s + 1)
 
 
 MEANWHILE = {

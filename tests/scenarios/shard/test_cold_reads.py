@@ -227,7 +227,7 @@ def test_a_request_may_outlast_the_timeout_while_the_disk_responds(through):
         for command, reply in ((["MGET", *keys], [b"1"] * 300), (["BITOP", "OR", "result", *keys], 1)):
             evict(sim)
             wire = sim.send(through, command)
-            sim.run(sim.handle("a").timeout_s + 1)
+            sim.run(sim.handle("a").batcher.timeout_s + 1)
             assert not wire.has_reply
             assert wire.reply() == reply
         assert not sim.events("leader_lost")

@@ -72,7 +72,8 @@ class Shard(Batcher):
         self.traffic = SimpleNamespace(local=[0, 0])
         self.lease = SimpleNamespace(lease_until=float("inf"))
         self.admission = Admission()
-        self.leads = self.serves_reads = True
+        self.leads = True
+        self.reads = SimpleNamespace(are_immediate=True)
         self.cache = ReadCache(10_000)
         self.get_cached = self.cache.get_cached
         self.stored: dict[bytes, Any] = {}

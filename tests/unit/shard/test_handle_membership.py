@@ -72,11 +72,11 @@ def test_a_non_voter_that_knows_no_leader_forwards_like_a_node_without_a_replica
     group.leader_id = None
     first = node.write(b"1")
     node.confirm("a")
-    assert (node.last, node.handle.needs_replica) == (("a", 3), False)
+    assert (node.last, node.handle.inflight.needs_log) == (("a", 3), False)
     group.leader_id, group.configuration = "a", Configuration(voters=dict.fromkeys("abx", ""))
     node.respond(APPLIED, [1])
     second = node.write(b"2")
-    assert (node.last, node.handle.needs_replica) == (("a", 3), True)
+    assert (node.last, node.handle.inflight.needs_log) == (("a", 3), True)
     node.respond(APPLIED, [2])
     assert (first.answers, second.answers) == ({0: 1}, {0: 2})
 
@@ -99,10 +99,10 @@ def test_the_replica_is_needed_until_the_batches_that_rely_on_its_log_are_resolv
     first = node.write(b"1")
     node.handle.leadership.retire()
     second = node.write(b"2")
-    assert node.handle.needs_replica
+    assert node.handle.inflight.needs_log
     node.respond(APPLIED, [1])
     node.confirm("a")
-    assert (node.last, node.handle.needs_replica) == (("a", 3), False)
+    assert (node.last, node.handle.inflight.needs_log) == (("a", 3), False)
     node.handle.detach()
     node.respond(APPLIED, [2])
     assert (first.answers, second.answers, node.handle.pending_bytes) == ({0: 1}, {0: 2}, 0)

@@ -110,7 +110,7 @@ def test_a_batch_survives_a_lost_link_to_another_presumed_leader() -> None:
 def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request(outside: NonReplica) -> None:
     old, new = Client(), Client()
     outside.handle.read(old, 0, [b"READ", b"1"])
-    outside.run_iteration(outside.handle.timeout_s - 0.2)
+    outside.run_iteration(outside.handle.batcher.timeout_s - 0.2)
     outside.links.discard("a")
     outside.handle.link_down("a")
     outside.handle.read(new, 0, [b"READ", b"2"])

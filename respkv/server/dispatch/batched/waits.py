@@ -90,8 +90,8 @@ class ImpliedWaits:
 
     async def _count(self, wait: ImpliedWait, handle: ShardHandle) -> Reply:
         router, now = self._router, handle.clock.now
-        has_own_timeout = 0 < wait.timeout_s <= handle.timeout_s
-        deadline = now() + (wait.timeout_s if has_own_timeout else handle.timeout_s)
+        has_own_timeout = 0 < wait.timeout_s <= handle.batcher.timeout_s
+        deadline = now() + (wait.timeout_s if has_own_timeout else handle.batcher.timeout_s)
         shards = [each.shard for each in router.owning_handles]
 
         def is_due() -> bool:

@@ -95,7 +95,7 @@ class Unit(msgspec.Struct, eq=False):
     def is_local_read(self) -> bool:
         """Whether this node can answer it at once."""
         is_read = all(request.spec.is_readonly for request in self.requests) and not self.has_script
-        return is_read and all(handle.serves_reads for handle in self.shards)
+        return is_read and all(handle.reads.are_immediate for handle in self.shards)
 
 
 class MergedPipeline:

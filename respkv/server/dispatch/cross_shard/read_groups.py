@@ -223,6 +223,6 @@ class ReadGroups:
 
         for at in asked:
             handles[parts[at].shard].traffic.local[0] += 1
-        began_at, wait_s = self._now(), min(self._late_s(), _TIMEOUT_SHARE * handles[0].timeout_s)
+        began_at, wait_s = self._now(), min(self._late_s(), _TIMEOUT_SHARE * handles[0].batcher.timeout_s)
         timer = asyncio.get_running_loop().call_later(wait_s, on_timeout)
         gather([(handles[parts[at].shard].read, reads[at]) for at in asked], on_all, _SENDER, keep=keep)

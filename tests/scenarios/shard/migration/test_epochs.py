@@ -206,7 +206,7 @@ def test_newer_requests_wait_until_the_replica_has_applied_the_handover(sim):
 
 @pytest.mark.slow
 def test_a_request_that_waits_too_long_is_not_applied(sim):
-    sim.handle("b", 1).timeout_s = 0.2
+    sim.handle("b", 1).batcher.timeout_s = 0.2
     route_ahead(sim, "b", 1)
     clients = [sim.send("b", command) for command in requests_for("g")]
     error = errors.cluster_down("the shard and the cluster map disagree about its slots")
@@ -343,7 +343,7 @@ def test_a_round_keeps_the_epochs_of_the_map_that_routed_it(sim):
     sim.machine(0).settings.script_server = AdoptsMap()
     script = b"redis.call('PING') return redis.call('SET', 'g', 'new')"
     assert sim.on(0, transaction(b"EVAL", script, b"0")).text.startswith(shard_unavailable().text)
-    assert sim.handle("a", 1).slot_epoch
+    assert sim.handle("a", 1).batcher.slot_epoch
     assert stored(sim, "b", "g", 1) == b"old"
 
 
