@@ -175,6 +175,12 @@ class StreamValue(Collection):
         path, page = self._descend(order, key)
         return _rows_before(path) + bisect_left(page.keys, key)
 
+    def _key_at(self, order: int, position: int) -> bytes:
+        path, offset = self.path_to(self.root, order, position)
+        page: Any = self._db.pages.child(self.root, order, *path[-1])
+        key: bytes = page.keys[offset]
+        return key
+
     def _rows_backwards(self, order: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, Any]]:
         """Yields the rows with keys from `end` down to `start` inclusive."""
         top = self.root.tops[order]
@@ -266,8 +272,7 @@ class StreamValue(Collection):
 
     def id_at(self, position: int) -> bytes:
         """The id of the entry at `position`, which must exist."""
-        path, offset = self.path_to(self.root, _ENTRIES, position)
-        return cast("Rows", self._db.pages.child(self.root, _ENTRIES, *path[-1])).keys[offset]
+        return self._key_at(_ENTRIES, position)
 
     # --- groups
 
@@ -294,7 +299,8 @@ class StreamValue(Collection):
         self._remove(_GROUPS, GROUP + group.name)
         self.root.indexes.pop(group.number, None)
         for kind in (CONSUMER, PENDING):
-            self._remove_range(_GROUPS, self._rank(_GROUPS, kind + _number(group)), self._count_of(kind, group))
+            start, stop = self._positions_of(kind, group)
+            self._remove_range(_GROUPS, start, stop - start)
 
     def consumers(self, group: Group) -> Iterator[Consumer]:
         """Yields the consumers of `group`, ordered by name."""
@@ -306,9 +312,13 @@ class StreamValue(Collection):
         return self._count_of(CONSUMER, group)
 
     def _count_of(self, kind: bytes, group: Group) -> int:
-        """The number of consumers or pending entries of `group`, for `kind` `CONSUMER` or `PENDING`."""
+        start, stop = self._positions_of(kind, group)
+        return stop - start
+
+    def _positions_of(self, kind: bytes, group: Group) -> tuple[int, int]:
+        """Where the consumers or pending entries of `group` start and stop, for `kind` `CONSUMER` or `PENDING`."""
         following = (group.number + 1).to_bytes(4, "big")
-        return self._rank(_GROUPS, kind + following) - self._rank(_GROUPS, kind + _number(group))
+        return self._rank(_GROUPS, kind + _number(group)), self._rank(_GROUPS, kind + following)
 
     def consumer(self, group: Group, name: bytes) -> Consumer | None:
         row = self._get(_GROUPS, CONSUMER + _number(group) + name)
@@ -334,12 +344,6 @@ class StreamValue(Collection):
         """Yields the pending entries of `group` with ids from `start` to `end` inclusive."""
         prefix = PENDING + _number(group)
         return (Pending(key[5:], *row) for key, row in self._rows(_GROUPS, prefix + start, prefix + end))
-
-    def last_pending(self, group: Group) -> Pending | None:
-        """The pending entry of `group` with the greatest id; None if it has none."""
-        prefix = PENDING + _number(group)
-        rows = self._rows_backwards(_GROUPS, prefix, prefix + ID_MAX)
-        return next((Pending(key[5:], *row) for key, row in rows), None)
 
     def pending_of(
         self, group: Group, consumer: bytes, start: bytes = ID_MIN, end: bytes = ID_MAX
@@ -376,9 +380,9 @@ class StreamValue(Collection):
             return None
         if len(scanned) <= scanned_max:
             return PendingSummary(len(scanned), scanned[0].id, scanned[-1].id, _counts_by_consumer(scanned))
-        last = self.last_pending(group)
-        assert last is not None
-        return PendingSummary(self.pending_count(group), scanned[0].id, last.id, self.pending_counts(group))
+        start, stop = self._positions_of(PENDING, group)
+        last_id = self._key_at(_GROUPS, stop - 1)[5:]
+        return PendingSummary(stop - start, scanned[0].id, last_id, self.pending_counts(group))
 
     def pending_by_consumer(self, group: Group, count: int | None) -> dict[bytes, tuple[int, list[Pending]]]:
         """For each consumer that has pending entries, their number and the first `count` of them (all if None)."""

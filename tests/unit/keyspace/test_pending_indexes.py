@@ -147,7 +147,7 @@ def assert_indexes_match_rows(replica: Leader, rng: random.Random) -> None:
             assert list(stream.pending_of(group, name, start, end)) == expected
         assert stream.pending_counts(group) == Counter(row.owner for row in rows if not row.is_free)
         assert list(stream.pending_by_delivery(group)) == sorted(rows, key=lambda row: row.delivered_ms)
-        assert (stream.pending_count(group), stream.last_pending(group)) == (len(rows), rows[-1] if rows else None)
+        assert stream.pending_count(group) == len(rows)
         summary = PendingSummary(len(rows), rows[0].id, rows[-1].id, stream.pending_counts(group)) if rows else None
         assert stream.pending_summary(group) == summary
         assert stream.consumer_count(group) == len(list(stream.consumers(group)))
