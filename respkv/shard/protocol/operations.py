@@ -246,6 +246,11 @@ def uses_only_named_keys(args: list[bytes]) -> bool:
         spec = resolve(args)
     except RespError:  # the command will be rejected
         return True
+    return names_all_keys(spec, args)
+
+
+def names_all_keys(spec: Spec, args: list[bytes]) -> bool:
+    """Like `uses_only_named_keys`, for a command that is already resolved."""
     return bool(spec.key_specs) and not spec.routing.uses_scripts and indirect_key_option(spec, args) is None
 
 
