@@ -36,12 +36,18 @@ class CollectionOps(WriteTxn):
     def __init__(self, engine: Writer, now: Callable[[], float], slot_record: SlotRecord | None = None) -> None:
         super().__init__(engine, now, slot_record)
         self.encodings = Encodings()
+        self.found_key: bytes | None = None
+        """The last key that a lookup has found alive. It spares `Machine.answer` two more lookups of that key."""
 
     def type_of(self, key: bytes) -> int:
         """Takes the type from a cached root page if possible, which saves reading its record."""
         if self.batch is None and (root := self.pages.cached(key)) is not None:
-            return root.type & ~TREE_FLAG if self.exists(key) else 0
-        return super().type_of(key)
+            code = root.type & ~TREE_FLAG if self.exists(key) else 0
+        else:
+            code = super().type_of(key)
+        if code:
+            self.found_key = key
+        return code
 
     def collection(self, kind: type[C], key: bytes, *, whole: bool = True) -> C | None:
         """The collection of class `kind` stored under `key`; None if the key is absent.
@@ -125,6 +131,7 @@ class CollectionOps(WriteTxn):
             raise errors.wrong_type()
         if whole and 0 < root.due_ms <= self.now_ms:
             return timers.without_expired(self, key, root)
+        self.found_key = key
         return root
 
     def _root_in_flight(self, key: bytes) -> Page | None:

@@ -48,6 +48,13 @@ def test_the_fast_path_also_leaves_such_a_key_to_the_log(leader: Leader, args: l
         leader.machine.answer(spec, args, args[spec.key_slice], 2.0)
 
 
+def test_the_fast_path_does_not_report_such_a_key_as_missing_in_an_error(leader: Leader) -> None:
+    args = [b"XPENDING", b"k", b"group"]
+    leader.now_ms += 20
+    with pytest.raises(ReadNeedsLog):
+        leader.machine.answer(COMMANDS[args[0]], args, args[1:2], 1.0)
+
+
 def test_the_type_of_a_cached_collection_needs_no_record(leader: Leader) -> None:
     leader("HSET h f v", "PEXPIRE h 10", "SADD s m", "RPUSH l a")
     leader("SET s string", "DEL l")

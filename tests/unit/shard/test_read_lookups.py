@@ -1,6 +1,7 @@
-"""A local read counts a hit or a miss for its key, also where it infers that from the reply."""
+"""A local read counts a hit or a miss for its key, also where it does not look the key up again."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -26,7 +27,20 @@ def test_a_missing_key_is_a_miss_and_an_existing_one_a_hit(tmp_path: Path, write
         for line in reads.split("|"):
             args = line.encode().split()
             lookups.hits = lookups.misses = 0
-            leader.machine.answer(resolve(args), args, [b"k"], 0.0)
+            leader.machine.answer(resolve(args), args, [args[args.index(b"k")]], 0.0)
             assert (lookups.hits, lookups.misses) == expected, line
         leader(write)
+    leader.engine.close()
+
+
+@pytest.mark.parametrize("read", [b"HGET h missing", b"HEXISTS h missing", b"TYPE h"])
+def test_a_key_that_the_command_has_found_is_not_looked_up_again(tmp_path: Path, read: bytes) -> None:
+    leader, args = Leader(tmp_path), read.split()
+    leader("HSET h f v", "SET other 1 PX 1000000")
+    db, lookups = leader.machine.db, leader.machine.lookups
+    with patch.object(db, "check_expiry_applied", side_effect=AssertionError):
+        leader.machine.answer(resolve(args), args, args[1:2], 0.0)
+    leader("DEL h")
+    leader.machine.answer(resolve(args), args, args[1:2], 0.0)
+    assert (lookups.hits, lookups.misses) == (1, 1)
     leader.engine.close()
