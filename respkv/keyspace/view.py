@@ -28,7 +28,7 @@ from respkv.keyspace.system import (
 from respkv.keyspace.usage import Frequency, Recency, Usage
 from respkv.keyspace.values import STRING, TREE_FLAG, ReadNeedsLog
 from respkv.reply import RespError
-from respkv.reply_limit import Meter
+from respkv.reply_limit import Meter, too_large
 from respkv.storage.batch import Batch, Patch, is_expiry
 from respkv.storage.delta import with_pieces
 from respkv.storage.engine import KeyReader, Measure, Reader
@@ -290,15 +290,18 @@ class ReadView:
     def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """The values of string keys; None for those that are absent or hold another type. Raises RespError when the
         values exceed the reply size limit. Outside a write transaction, cached values do not count towards it."""
-        meter = Meter(self.tunables)
         if self.batch is not None:
-            return meter.collect(map(self._string_or_none, keys))
+            return Meter(self.tunables).collect(map(self._string_or_none, keys))
+        size, bytes_max = 0, self.tunables.reply_bytes_max
         engine, now_ms, values = self._engine, partial(int, self.now_ms), []
         for key in keys:
             value: Any = self._cached(key)
             if type(value) is not bytes:
                 value = engine.get_plain(engine.bucket_of(key), key, now_ms)
-                value = meter.add(self._string_or_none(key) if value is False else value)
+                if value is False:
+                    value = self._string_or_none(key)
+                if value and (size := size + len(value)) > bytes_max:
+                    raise too_large(self.tunables)
             values.append(value)
         return values
 
