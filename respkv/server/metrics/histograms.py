@@ -17,11 +17,6 @@ _LINEAR_NS: Final = _STEPS  # below this, buckets are one nanosecond wide
 _FIRST_NS: Final = 1024  # the first bucket that LATENCY HISTOGRAM shows
 
 
-def _bucket(time_ns: int) -> int:
-    shift = time_ns.bit_length() - 1 - _STEPS_BITS
-    return time_ns if shift < 0 else (shift << _STEPS_BITS) + (time_ns >> shift)
-
-
 def _bound_ns(bucket: int) -> int:
     """Returns the longest duration that falls into `bucket`."""
     if bucket < 2 * _LINEAR_NS:
@@ -42,12 +37,15 @@ class LatencyHistogram:
         return max(self._added, self._corrected)
 
     def add(self, seconds: float, times: int = 1) -> None:
-        self._counts[_bucket(int(seconds * 1e9))] += times
+        time_ns = int(seconds * 1e9)
+        shift = time_ns.bit_length() - 1 - _STEPS_BITS
+        self._counts[time_ns if shift < 0 else (shift << _STEPS_BITS) + (time_ns >> shift)] += times
         self._added += times
 
     def correct(self, seconds: float) -> None:
         """Records `seconds` in place of the shortest duration, which may be added before or after this call."""
-        self._counts[_bucket(int(seconds * 1e9))] += 1
+        self.add(seconds)
+        self._added -= 1
         self._corrected += 1
 
     def _ordered(self) -> list[tuple[int, int]]:
