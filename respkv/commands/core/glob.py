@@ -18,7 +18,7 @@ too slow for it.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache, lru_cache, partial
 from operator import eq, getitem, itemgetter, methodcaller
 from typing import Final, Protocol
@@ -60,6 +60,17 @@ def matcher(pattern: bytes, ignore_case: bool = False) -> Matcher:
 def key_matcher(pattern: bytes) -> Matcher:
     """The matcher of KEYS and SCAN, for which a single `*` also matches the empty key."""
     return _everything if pattern == b"*" else matcher(pattern)
+
+
+def key_filter(pattern: bytes) -> Callable[[Iterable[bytes]], Iterable[bytes]]:
+    """Returns a function that selects the keys that `key_matcher` accepts, and is faster for many."""
+    if pattern == b"*":
+        return iter
+    plain = len(pattern) <= _SHORT_PATTERN_BYTES and _PREFIX.fullmatch(pattern)
+    if not (plain and plain[2] and (stem := plain[1].rstrip(b"\xff"))):
+        return partial(filter, matcher(pattern))
+    first, end = plain[1], stem[:-1] + bytes([stem[-1] + 1])  # two comparisons cost a third of `startswith`
+    return lambda keys: [key for key in keys if first <= key < end]
 
 
 def _everything(text: bytes) -> bool:

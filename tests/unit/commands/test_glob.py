@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import time
 import tracemalloc
@@ -9,7 +10,7 @@ import tracemalloc
 import pytest
 
 from respkv.commands.core import glob
-from respkv.commands.core.glob import key_matcher, matcher, matches
+from respkv.commands.core.glob import key_filter, key_matcher, matcher, matches
 
 
 @pytest.mark.parametrize(
@@ -123,3 +124,11 @@ def test_a_long_pattern_is_parsed_only_as_far_as_the_text_requires(unit: bytes) 
 def test_a_long_pattern_matches(pattern: bytes, matched: bytes, unmatched: bytes) -> None:
     match = matcher(pattern)
     assert [match(text) for text in (b"", unmatched, matched, unmatched)] == [False, False, True, False]
+
+
+@pytest.mark.parametrize(
+    "pattern", [b"*", b"**", b"a", b"a*", b"ab*", b"a\xff*", b"\xff*", b"\xff\xff*", b"\0*", b"a?*"]
+)
+def test_a_key_filter_keeps_the_keys_that_match(pattern):
+    keys = [bytes(each) for length in range(4) for each in itertools.product(b"\0abc\xfe\xff", repeat=length)]
+    assert list(key_filter(pattern)(keys)) == list(filter(key_matcher(pattern), keys))
