@@ -297,17 +297,30 @@ class Deadlines:
         """
         if not self.count or now_ms < self._overall_earliest_ms:
             return
-        block_earliest_ms, earliest_ms = self._block_earliest_ms, self._earliest_ms
+        block_earliest_ms, earliest_ms, tables = self._block_earliest_ms, self._earliest_ms, self.tables
         covering = range(buckets.start // self._block_buckets, -(-buckets.stop // self._block_buckets))
         blocks = [block for block in covering if block_earliest_ms[block] <= now_ms]
         for block in sorted(blocks, key=block_earliest_ms.__getitem__):
             start, stop = block * self._block_buckets, (block + 1) * self._block_buckets
             for bucket in compress(range(start, stop), map(now_ms.__ge__, earliest_ms[start:stop])):
-                if bucket in buckets:
+                if bucket not in buckets:
+                    continue
+                table = tables[bucket]
+                if type(table) is dict and len(table) <= self._small_leaf_keys:  # most are, and need no generator
+                    yield self._search_small(bucket, table, len(table), now_ms)
+                else:
                     yield from self._search_bucket(bucket, now_ms)
             block_earliest_ms[block] = min(earliest_ms[start:stop])
         if blocks:
             self._overall_earliest_ms = min(block_earliest_ms)
+
+    def _search_small(self, bucket: int, leaf: _Leaf, work: int, now_ms: int) -> dict[bytes, int]:
+        """Returns the due deadlines of a bucket whose only leaf is too small for a front."""
+        self.work += _LEAF_WORK + work
+        self._fronts.pop(bucket, None)
+        earliest_ms = min(leaf.values()) if leaf else _NEVER  # `default` would double the time of `min`
+        self._earliest_ms[bucket] = self.horizons_ms[bucket] = earliest_ms
+        return _before(leaf, now_ms + 1) if earliest_ms <= now_ms else {}
 
     def _search_bucket(self, bucket: int, now_ms: int) -> Iterator[dict[bytes, int]]:
         table = self.tables[bucket]
@@ -315,10 +328,7 @@ class Deadlines:
             {0: table} if isinstance(table, dict) else dict(zip(table.table.starts, table.leaves, strict=True))
         )
         if len(leaves) == 1 and (work := _work_of(leaves[0])) <= self._small_leaf_keys:
-            self.work += _LEAF_WORK + work
-            self._fronts.pop(bucket, None)
-            self._earliest_ms[bucket] = self.horizons_ms[bucket] = min(leaves[0].values(), default=_NEVER)
-            yield _before(leaves[0], now_ms + 1)
+            yield self._search_small(bucket, leaves[0], work, now_ms)
             return
         fronts = self._fronts.setdefault(bucket, {})
         self.horizons_ms[bucket] = _NEVER  # until all fronts are known
