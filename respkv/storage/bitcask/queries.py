@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import accumulate, chain, compress
+from itertools import accumulate, chain, compress, islice
 from operator import gt
 from pathlib import Path
 from sys import getsizeof
@@ -205,7 +205,11 @@ class KeydirQueries(BitcaskReader):
     def key_at(self, buckets: range, position: int) -> bytes:
         """The key at `position` in the concatenation of `buckets`."""
         part, position = self._keydir.key_counts.locate(buckets.start, position)
-        return Positions(self.buckets[part.start : part.stop]).key_at(position)
+        for table in self.buckets[part.start : part.stop]:
+            if position < (size := len(table)):
+                break
+            position -= size
+        return next(islice(table, position, None)) if isinstance(table, dict) else Positions([table]).key_at(position)
 
     def sample(self, buckets: range, sample_size: int, rng: random.Random) -> list[bytes]:
         """`sample_size` random keys of `buckets`, or all of them if there are fewer."""
