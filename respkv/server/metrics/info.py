@@ -43,13 +43,7 @@ def server(sources: MetricSources, *, cluster_view: bool) -> Fields:
         "redis_build_id": __version__,
         "respkv_version": __version__,
         "redis_mode": "cluster" if cluster_view else "standalone",
-        "os": f"{platform.system()} {platform.release()} {platform.machine()}",
-        "arch_bits": 64 if sys.maxsize > 1 << 32 else 32,
-        "monotonic_clock": "POSIX clock_gettime",
-        "multiplexing_api": "libuv",
-        "atomicvar_api": "c11-builtin" if sysconfig.get_config_var("HAVE_STD_ATOMIC") else "atomic-builtin",
-        "gcc_version": _compiler_version(),
-        "python_version": platform.python_version(),
+        **_platform_fields(),
         "process_id": os.getpid(),
         "process_supervised": "no",
         "run_id": sources.process.run_id,
@@ -67,10 +61,17 @@ def server(sources: MetricSources, *, cluster_view: bool) -> Fields:
 
 
 @cache
-def _compiler_version() -> str:
-    """Returns the version of the compiler that built this Python."""
-    found = re.search(r"\d+(\.\d+)*", platform.python_compiler())
-    return found[0] if found else "0.0.0"
+def _platform_fields() -> Fields:
+    compiler_version = re.search(r"\d+(\.\d+)*", platform.python_compiler())
+    return {
+        "os": f"{platform.system()} {platform.release()} {platform.machine()}",
+        "arch_bits": 64 if sys.maxsize > 1 << 32 else 32,
+        "monotonic_clock": "POSIX clock_gettime",
+        "multiplexing_api": "libuv",
+        "atomicvar_api": "c11-builtin" if sysconfig.get_config_var("HAVE_STD_ATOMIC") else "atomic-builtin",
+        "gcc_version": compiler_version[0] if compiler_version else "0.0.0",
+        "python_version": platform.python_version(),
+    }
 
 
 def clients(sources: MetricSources) -> Fields:
