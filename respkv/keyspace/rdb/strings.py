@@ -102,7 +102,7 @@ class Reader:
         available_items: the remaining budget for the elements of listpacks and the other compact encodings.
         check: called before each compact encoding is parsed, so that a slow command can yield to the event loop.
         before_parsing: called before each step of parsing a large document, with the size of its text.
-        longest_bytes: the decoded length of the longest string that was skipped.
+        longest_bytes: the decoded length of the longest string that was skipped, if that is at least 64.
     """
 
     def __init__(
@@ -199,6 +199,34 @@ class Reader:
             raise BadFormat
         return unpacked
 
+    def bounded_string(self, bytes_max: int) -> bytes | None:
+        """Reads a string, or skips it and returns None if it is longer than `bytes_max`. It ignores the budget."""
+        available_bytes, self.available_bytes = self.available_bytes, bytes_max
+        try:
+            return self.string()
+        except TooLarge:  # raised after the string, and before it is decoded
+            return None
+        finally:
+            self.available_bytes = available_bytes
+
+    def strings(self, per_item: int = 1) -> list[bytes]:
+        """Reads a count of items, and `per_item` strings for each. It spares the calls of `string` for short ones."""
+        times, found, short_bytes = self.items(per_item), [], 0
+        data, at, end = self._data, self.at, self.end
+        for _ in times:
+            if at < end and (length := data[at]) < 0x40:
+                start = at + 1
+                at = start + length
+                short_bytes += length
+                found.append(data[start:at])
+            else:
+                self.at = at
+                found.append(self.string())
+                at = self.at
+        self.skip(at - self.at)
+        self.spend(short_bytes)
+        return found
+
     def skip(self, count: int) -> None:
         """Skips `count` bytes."""
         self.at += count
@@ -221,8 +249,16 @@ class Reader:
             self.longest_bytes = value_bytes
 
     def skip_strings(self, count: int) -> None:
+        """Works like `count` calls of `skip_string`, but spares the calls for short strings."""
+        data, at, end = self._data, self.at, self.end
         for _ in range(count):
-            self.skip_string()
+            if at < end and (length := data[at]) < 0x40:
+                at += length + 1
+            else:
+                self.at = at
+                self.skip_string()
+                at = self.at
+        self.skip(at - self.at)
 
     def spend(self, count: int) -> None:
         """Deducts `count` decoded bytes from `available_bytes`. Raises `TooLarge` if that budget is exceeded."""

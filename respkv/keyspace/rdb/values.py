@@ -192,10 +192,6 @@ def skip_value(code: int, source: Reader) -> None:
         decode_value(code, source)
 
 
-def _strings(source: Reader) -> list[bytes]:
-    return [source.string() for _ in source.items()]
-
-
 def _members(members: list[bytes], source: Reader) -> list[bytes]:
     if len(set(checked(members, source.check))) != len(members):
         raise BadFormat
@@ -231,7 +227,7 @@ def _text_score(source: Reader) -> float:
 
 
 def _hash(source: Reader) -> dict[bytes, bytes]:
-    return _pairs([source.string() for _ in source.items(2)])
+    return _pairs(source.strings(2))
 
 
 def _with_expiries(rows: list[tuple[bytes, bytes, int]]) -> Value:
@@ -319,8 +315,8 @@ MODULE_TYPES: Final = {DATA_TYPES[code].name: code for code, codec in CODECS.ite
 
 _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
     STRING_CODE: (STRING, Reader.string),
-    1: (LIST, _strings),
-    2: (SET, lambda source: _members(_strings(source), source)),
+    1: (LIST, Reader.strings),
+    2: (SET, lambda source: _members(source.strings(), source)),
     3: (SORTED_SET, _old_sorted_set),
     4: (HASH, _hash),
     5: (SORTED_SET, _sorted_set),
