@@ -349,6 +349,7 @@ class _Packing:
         # The registers form `width` parts, and each part is moved one bit further up than the one before.
         part_bits = width * -(-REGISTERS // width)
         self._part_shifts = [number * (part_bits - 1) for number in range(width)]
+        self._all = (1 << part_bits) - 1
         self._part_masks = [low_bits % (1 << part_bits) << bit for bit in range(5 + width)]
 
     def maximum(self, one: int, other: int) -> int:
@@ -361,7 +362,7 @@ class _Packing:
 
     def histogram(self, packed: int) -> list[int]:
         """Counts the registers of each value, by dividing them into groups by one of their bits after another."""
-        groups = {0: -1}  # by the value of the bits so far, a mask of the registers
+        groups = {0: self._all}  # by the value of the bits so far, a mask of the registers
         parts = [packed >> shift for shift in self._part_shifts]
         for bit in reversed(range(6)):
             # The order does not matter, so the parts are interleaved to one bit per register, which keeps masks short.
@@ -378,20 +379,25 @@ _SIX_BITS: Final = _Packing(6)
 _EIGHT_BITS: Final = _Packing(8)
 
 
-def _union(values: Sequence[bytes]) -> tuple[_Packing, int]:
-    if any(map(is_dense, values)):
-        return _SIX_BITS, reduce(_SIX_BITS.maximum, map(_packed_of, values))
-    numbers = (int.from_bytes(_sparse_registers(value), "little") for value in values)
-    return _EIGHT_BITS, reduce(_EIGHT_BITS.maximum, numbers)
+def _packed_union(values: Sequence[bytes]) -> int:
+    return reduce(_SIX_BITS.maximum, map(_packed_of, values))
+
+
+def _sparse_union(values: Sequence[bytes]) -> bytes:
+    """The registers of the union of sparse values."""
+    if len(values) == 1:
+        return _sparse_registers(values[0])
+    numbers = (int.from_bytes(_sparse_registers(value)) for value in values)
+    return reduce(_EIGHT_BITS.maximum, numbers).to_bytes(REGISTERS)
 
 
 def merged(value: bytes, others: Sequence[bytes], sparse_bytes_max: int) -> Dense | Sparse:
     """The union of `value` and `others`, as PFMERGE stores it. Raises Corrupted if the encoding is invalid."""
-    packing, packed = _union([value, *others])
-    if packing is _SIX_BITS:
-        found: Dense | Sparse = Dense(_dense_value(value, packed))
+    values = [value, *others]
+    if any(map(is_dense, values)):
+        found: Dense | Sparse = Dense(_dense_value(value, _packed_union(values)))
     else:
-        registers = packed.to_bytes(REGISTERS, "little")
+        registers = _sparse_union(values)
         gaps = registers.translate(_IS_SET).split(b"\1")[:-1]
         numbers = map(add, accumulate(map(len, gaps)), range(REGISTERS))
         found = updated(value, ((number, registers[number]) for number in numbers), sparse_bytes_max)
@@ -428,10 +434,11 @@ def _tau(x: float) -> float:
 
 def estimate(values: Sequence[bytes]) -> int:
     """Estimates the number of distinct elements in the union of `values`. Raises Corrupted if one is invalid."""
-    packing, packed = _union(values)
-    if packing is _EIGHT_BITS:  # most registers are 0, and the histogram does not need those
-        packed = int.from_bytes(packed.to_bytes(REGISTERS).translate(None, b"\0"))
-    counts = packing.histogram(packed)[: _HASH_BITS + 2]
+    if any(map(is_dense, values)):
+        counts = _SIX_BITS.histogram(_packed_union(values))
+    else:  # most registers are 0, and the histogram does not need those
+        counts = _EIGHT_BITS.histogram(int.from_bytes(_sparse_union(values).translate(None, b"\0")))
+    del counts[_HASH_BITS + 2 :]
     z = REGISTERS * _tau((REGISTERS - counts[-1]) / REGISTERS)
     for count in counts[-2:0:-1]:
         z = (z + count) * 0.5
