@@ -53,9 +53,12 @@ def short_doubles(values: list[float]) -> list[bytes]:
 
     Below 1e12, such a number is too far from the midpoint of two doubles for Grisu2's error to lengthen it.
     """
-    text = (_shortest(values)[1:-1] + b",").replace(b".0,", b",")
+    parts = (_shortest(values)[1:-1] + b",").split(b".0,")
+    if len(parts) > len(values):  # all are whole numbers
+        return parts[:-1]
+    text = b",".join(parts)
     shape = text.translate(_DIGITS_TO_ZERO)
-    if not values or any(map(shape.__contains__, (b".0000", b"0000000000000.", b"e", b"null"))):
+    if any(map(shape.__contains__, (b".0000", b"0000000000000.", b"e", b"null"))):
         return list(map(short_double, values))
     return text[:-1].split(b",")
 

@@ -83,11 +83,12 @@ class Box(NamedTuple):
 
     def distance(self, center: Degrees, point: Degrees) -> float | None:
         longitude, latitude = point
-        if _north(center[1], latitude) > self.height / 2:
+        width, height = self
+        if _north(center[1], latitude) > height * 0.5:
             return None
         # The way along the parallel is never shorter than the great circle, and cheaper to compute.
         along = fabs(longitude - center[0]) * cos(latitude * _RADIAN) * (EARTH_RADIUS_M * _RADIAN)
-        if along + 1 > self.width / 2 and distance(point, (center[0], latitude)) > self.width / 2:
+        if along + 1.0 > width * 0.5 and distance(point, (center[0], latitude)) > width * 0.5:
             return None
         return distance(center, point)
 

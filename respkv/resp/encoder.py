@@ -402,8 +402,8 @@ def _write_pairs(parts: list[bytes], value: Pairs, protocol: int, short: bool) -
         _write_each_pair(parts, zip(rest, rest), header, protocol, short)  # noqa: B905 - `strict` is much slower
         return
     for start in range(0, len(words), _BATCH_ITEMS):
-        batch = words[start : start + _BATCH_ITEMS]
-        parts.append(_encoded_pairs(batch[::2], batch[1::2], header, protocol, short))
+        end = start + _BATCH_ITEMS
+        parts.append(_encoded_pairs(words[start:end:2], words[start + 1 : end : 2], header, protocol, short))
 
 
 def _encoded_pairs(names: Collection[Any], values: Collection[Any], header: bytes, protocol: int, short: bool) -> bytes:

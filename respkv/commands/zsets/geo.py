@@ -84,7 +84,7 @@ def _polygon(words: Sequence[bytes]) -> tuple[Polygon, int]:
 
 
 def _distance_text(length: float) -> bytes:
-    return b"%.4f" % (round(length * 1e4) / 1e4)  # Redis rounds the product, which differs near a tie
+    return b"%d.%04d" % divmod(round(length * 1e4), 10_000)  # Redis rounds the product, which differs near a tie
 
 
 def _coordinates_reply(ctx: Context) -> Callable[[Degrees], Reply]:
