@@ -23,6 +23,7 @@ _LEVELS: Final = 26
 _WORD: Final = (1 << 64) - 1
 _SIZE: Final = 1 << _LEVELS  # the number of columns, and of rows, in the finest grid
 _COLUMN_DEGREES: Final = 2 * LONGITUDE_MAX / _SIZE  # its multiples are exact, unlike those of a row's height
+_CELLS_ACROSS: Final = 4
 _ALPHABET: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
 _LETTER_PAIRS: Final = [first + second for first in _ALPHABET for second in _ALPHABET]
 _SPREAD: Final = [int(f"{number:b}", 4) for number in range(512)]
@@ -83,12 +84,11 @@ class Box(NamedTuple):
 
     def distance(self, center: Degrees, point: Degrees) -> float | None:
         longitude, latitude = point
-        width, height = self
-        if _north(center[1], latitude) > height * 0.5:
+        if _north(center[1], latitude) > self.height / 2:
             return None
         # The way along the parallel is never shorter than the great circle, and cheaper to compute.
         along = fabs(longitude - center[0]) * cos(latitude * _RADIAN) * (EARTH_RADIUS_M * _RADIAN)
-        if along + 1.0 > width * 0.5 and distance(point, (center[0], latitude)) > width * 0.5:
+        if along + 1 > self.width / 2 and distance(point, (center[0], latitude)) > self.width / 2:
             return None
         return distance(center, point)
 
@@ -274,11 +274,11 @@ def window_of(center: Point, shape: Shape) -> Window:
     return south_west + cell_of((center.longitude + width, center.latitude + height))
 
 
-def narrowed(score_ranges: list[tuple[int, int]], window: Window, cells_across: int) -> list[tuple[int, int]]:
+def narrowed(score_ranges: list[tuple[int, int]], window: Window) -> list[tuple[int, int]]:
     """Returns parts of `score_ranges`, in the same order, that keep all their points in `window`. It covers the window
-    with a square of at most `cells_across` cells on each side."""
+    with a square of at most `_CELLS_ACROSS` cells on each side."""
     west, south, east, north = window
-    shift = (max(east - west, north - south) // (cells_across - 1)).bit_length()
+    shift = (max(east - west, north - south) // (_CELLS_ACROSS - 1)).bit_length()
     columns = [_spread(column) << 1 for column in range(west >> shift, (east >> shift) + 1)]
     rows = [_spread(row) for row in range(south >> shift, (north >> shift) + 1)]
     starts = {(column | row) << 2 * shift for column in columns for row in rows}

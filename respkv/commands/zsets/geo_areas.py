@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
-from itertools import pairwise
+from itertools import chain, pairwise, starmap
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -43,8 +43,10 @@ class Area:
 
     def in_redis_order(self) -> Iterator[Match]:
         """Yields the matches cell by cell, starting with the centre cell, and by rank within each."""
-        is_dense = len(self._value.ranks_between(*self._ranges[0])) >= _DENSE_MEMBERS
-        return self._matches(self._spans(self._window, 4 if is_dense else 2))
+        central = self._value.ranks_between(*self._ranges[0])
+        if len(central) >= _DENSE_MEMBERS:
+            return self._matches(self._spans(self._window))
+        return self._matches(chain([central], starmap(self._value.ranks_between, self._ranges[1:])))
 
     def by_distance(self, count: int, *, descends: bool) -> Iterator[Match]:
         """Yields at least the first `count` matches of `in_redis_order`, after a stable sort by distance."""
@@ -52,8 +54,8 @@ class Area:
             return iter(sorted(self._matches(spans), key=itemgetter(0)))
         return self._best_first(min(max(_STEP_MEMBERS_MIN, count // 4), _BATCH_MEMBERS), -1 if descends else 1)
 
-    def _spans(self, window: Window, cells_across: int) -> Iterator[range]:
-        return (self._value.ranks_between(*each) for each in geohash.narrowed(self._ranges, window, cells_across))
+    def _spans(self, window: Window) -> Iterator[range]:
+        return starmap(self._value.ranks_between, geohash.narrowed(self._ranges, window))
 
     def _matches(self, spans: Iterable[range]) -> Iterator[Match]:
         """Yields the matches among the members with the ranks `spans`, loading them in batches."""
@@ -92,7 +94,7 @@ class Area:
         distances = sorted(map(itemgetter(0), self._matches([around])))
         if len(distances) < count:
             return None
-        spans = list(self._spans(geohash.window_of(self._center, Circle(distances[count - 1])), 4))
+        spans = list(self._spans(geohash.window_of(self._center, Circle(distances[count - 1]))))
         return spans if sum(map(len, spans)) <= _FEW_MEMBERS + 16 * count else None
 
     def _best_first(self, step: int, sign: int) -> Iterator[Match]:

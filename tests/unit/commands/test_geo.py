@@ -136,7 +136,7 @@ def test_nine_cells_cover_the_area_of_a_search(seed: int) -> None:
         shape = rng.choice([Circle(size), Box(size, 10 ** rng.uniform(3, 7.5))])
         ranges, window = geohash.ranges(center, shape), geohash.window_of(center, shape)
         assert len(ranges) <= 9
-        ranges = geohash.narrowed(ranges, window, rng.choice((2, 4)))
+        ranges = geohash.narrowed(ranges, window)
         for point in points:
             if shape.distance(center, point) is not None:
                 assert any(first <= geohash.score_of(point) < end for first, end in ranges), (center, shape, point)
