@@ -88,24 +88,31 @@ class OrderedSet:
 class Pairs:
     """A sequence of pairs, such as members and scores: a flat array in RESP2, an array of pairs in RESP3.
 
-    `words` holds the flattened items.
+    They are held as two columns, `names` and `values`, which are measured and encoded without a loop over the pairs.
     """
 
-    __slots__ = ("words",)
+    __slots__ = ("names", "values")
 
     def __init__(self, pairs: Iterable[tuple[Any, Any]]) -> None:
-        self.words = list(chain.from_iterable(pairs))
+        words = list(chain.from_iterable(pairs))
+        self.names, self.values = words[::2], words[1::2]
 
     @classmethod
     def of_columns(cls, names: list[Any], values: list[Any]) -> Pairs:
         """Pairs the items of two lists of equal length, without creating a tuple for each pair."""
         pairs = cls.__new__(cls)
-        words = pairs.words = names * 2
-        words[::2], words[1::2] = names, values
+        pairs.names, pairs.values = names, values
         return pairs
 
+    @property
+    def words(self) -> list[Any]:
+        """A new list of the alternating names and values."""
+        words = self.names * 2
+        words[::2], words[1::2] = self.names, self.values
+        return words
+
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Pairs) and other.words == self.words
+        return isinstance(other, Pairs) and (other.names, other.values) == (self.names, self.values)
 
     __hash__ = None  # type: ignore[assignment]  # its items need not be hashable
 

@@ -71,12 +71,14 @@ def size_of(reply: Any) -> int:
         return length_hint(reply)
     if kind is list and len(reply) <= _FEW_ELEMENTS and _FLAT.issuperset(map(type, reply)):
         return ELEMENT_BYTES * len(reply) + sum(map(length_hint, reply))
+    if kind is Pairs:
+        return _size_of_nested(ELEMENT_BYTES, [reply.names, reply.values])
     if kind not in _ELEMENTS:
         return _size_of_nested(0, [reply if kind is list else (reply,)])
     elements = _ELEMENTS[kind](reply)
     if len(elements) <= _FEW_ELEMENTS and _FLAT.issuperset(map(type, elements)):
         return ELEMENT_BYTES * (1 + len(elements)) + sum(map(length_hint, elements))
-    return _size_of_nested(ELEMENT_BYTES, [reply.words[::2], reply.words[1::2]] if kind is Pairs else [elements])
+    return _size_of_nested(ELEMENT_BYTES, [elements])
 
 
 def _size_of_nested(size: int, arrays: list[Collection[Any]]) -> int:

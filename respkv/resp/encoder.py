@@ -71,6 +71,7 @@ INTEGERS: Final = tuple(b":%d\r\n" % value for value in range(1024))
 _BULK_STARTS: Final = [CRLF + header for header in BULK_HEADERS]
 
 _BATCH_ITEMS: Final = 1000
+_BATCH_PAIRS: Final = _BATCH_ITEMS // 2
 _NESTED_BATCH_ITEMS: Final = 50
 _MANY_ITEMS: Final = 16  # from this length on, an array of similar items is encoded faster by columns
 LARGE_ITEMS: Final = 4000
@@ -125,7 +126,7 @@ def encode_checked(reply: Reply, protocol: int, check: Callable[[], None], short
 
 
 def _items_of(reply: Any) -> Any:
-    return reply.items if type(reply) is OrderedSet else reply.words if type(reply) is Pairs else reply
+    return reply.items if type(reply) is OrderedSet else [reply.names, reply.values] if type(reply) is Pairs else reply
 
 
 def _is_large(reply: Any, protocol: int) -> bool:
@@ -394,16 +395,15 @@ def _write_ordered_set(parts: list[bytes], value: OrderedSet, protocol: int, sho
 
 
 def _write_pairs(parts: list[bytes], value: Pairs, protocol: int, short: bool) -> None:
-    words = value.words
-    parts.append(b"*%d\r\n" % (len(words) if protocol == 2 else len(words) // 2))
+    names, values = value.names, value.values
+    parts.append(b"*%d\r\n" % (2 * len(names) if protocol == 2 else len(names)))
     header = b"" if protocol == 2 else ARRAY_HEADERS[2]
-    if len(words) < 2 * _MANY_ITEMS:
-        rest = iter(words)
-        _write_each_pair(parts, zip(rest, rest), header, protocol, short)  # noqa: B905 - `strict` is much slower
+    if len(names) < _MANY_ITEMS:
+        _write_each_pair(parts, zip(names, values), header, protocol, short)  # noqa: B905 - `strict` is much slower
         return
-    for start in range(0, len(words), _BATCH_ITEMS):
-        end = start + _BATCH_ITEMS
-        parts.append(_encoded_pairs(words[start:end:2], words[start + 1 : end : 2], header, protocol, short))
+    for start in range(0, len(names), _BATCH_PAIRS):
+        end = start + _BATCH_PAIRS
+        parts.append(_encoded_pairs(names[start:end], values[start:end], header, protocol, short))
 
 
 def _encoded_pairs(names: Collection[Any], values: Collection[Any], header: bytes, protocol: int, short: bool) -> bytes:

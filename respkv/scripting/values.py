@@ -153,7 +153,7 @@ def lua_value(lua: Any, reply: Any, protocol: int, short: bool = False) -> Any:
     elif kind is PairMap:
         items = map(list, reply.pairs)
     elif kind is Pairs:
-        items = reply.words if protocol == 2 else zip(reply.words[::2], reply.words[1::2], strict=True)
+        items = reply.words if protocol == 2 else zip(reply.names, reply.values, strict=True)
     else:
         items = reply.items if kind is OrderedSet else reply
     return _array(lua, items, protocol, short)
