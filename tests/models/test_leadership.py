@@ -17,8 +17,8 @@ NAMES = "abc"
 BOTH = (False, True)
 
 
-def all_fitness(missing_links):
-    return [Fitness(*fields) for fields in product(Condition, BOTH, BOTH, missing_links, BOTH)]
+def all_fitness(missing_links, is_suspect=(False,)):
+    return [Fitness(*fields) for fields in product(Condition, is_suspect, BOTH, BOTH, missing_links, BOTH)]
 
 
 def successor(leader, fitness, cut, lacking, placed, choose):
@@ -52,8 +52,8 @@ def test_leadership_settles_after_at_most_two_transfers(cut, lacking, placed):
 
 
 def test_only_a_repair_request_moves_leadership_to_a_less_fit_replica():
-    """The result thus holds for any number of replicas, lagging ones, and leaders that rate themselves better."""
-    fitness = all_fitness([0, 1, 2])
+    """The result thus holds for more replicas, lagging or suspect ones, and leaders that rate themselves better."""
+    fitness = all_fitness([0, 1, 2], BOTH)
     for own, other, ready, sources, placed in product(fitness, fitness, ("", "b"), ("", "b"), (None, "b")):
         match next_leader(own, {"b": other}, ready=ready, sources=sources, placed=placed):
             case _, Cause.REPAIR_REQUEST:

@@ -38,9 +38,9 @@ LAGGING_S: Final = 1.0  # how long reads do not wait for a follower that has fai
 
 
 def serves_stale_reads(leadership: LeaderHint) -> bool:
-    """Returns whether the local replica may answer after READONLY: it is a voting follower with a known leader."""
+    """Returns whether the local replica may answer after READONLY: a voting follower with a leader, and no suspect."""
     group = leadership.group
-    if group is None or not leadership.follows_log:
+    if group is None or not leadership.follows_log or group.id in group.suspects:
         return False
     return not group.is_learner and not group.leader and group.leader_id is not None
 

@@ -24,6 +24,7 @@ class Fitness(NamedTuple):
 
     Attributes:
         condition: the state of its data.
+        is_suspect: a comparison has found a mismatch, and its data may be the wrong one.
         is_leaving: it is not among the shard's target replicas.
         is_degraded: its node is degraded, and would reject writes.
         missing_links: the number of nodes that its node cannot reach, and whose clients it could not serve.
@@ -31,6 +32,7 @@ class Fitness(NamedTuple):
     """
 
     condition: Condition = Condition.INTACT
+    is_suspect: bool = False
     is_leaving: bool = False
     is_degraded: bool = False
     missing_links: int = 0
@@ -41,6 +43,7 @@ class Cause(Enum):
     """Why leadership moves. The first members correspond to the fields of `Fitness`, in order."""
 
     CONDITION = auto()
+    SUSPECT = auto()
     LEAVING = auto()
     DEGRADED = auto()
     LINKS = auto()

@@ -54,6 +54,53 @@ def test_every_kind_of_difference_is_attributed_to_its_replica(alteration):
         assert compare(sim)["last"]["mismatch"] is None
 
 
+def alter_preferred_leader(sim):
+    """Makes node a lead with a wrong value of the key `plain`, and then compares the replicas."""
+    assert sim.call("a", "SET plain value") == b"OK"
+    sim.wait_caught_up()
+    with edited(sim, "a") as root:
+        alter(root, *ALTERATIONS["value"])
+    sim.rejoin("a")
+    sim.wait_for_leaders("a")
+    assert sim.call("b", "GET plain") == b"wrong"
+    assert compare(sim)["mismatch"]["suspects"] == ["a"]
+    sim.run(1)
+
+
+def test_a_replica_that_differs_does_not_lead_until_it_is_refilled():
+    with Sim(engine="bitcask") as sim:
+        alter_preferred_leader(sim)
+        assert [sim.call(name, "GET plain") for name in "abc"] == [b"value"] * 3
+        sim.run(30)
+        assert len(sim.events("leadership_given_up", reason="this replica may hold wrong data")) == 1
+        assert sim.leader() != "a"
+        with edited(sim, "a") as root:
+            shutil.rmtree(root / "shard-0")
+        sim.rejoin("a")
+        assert compare(sim)["mismatch"] is None
+        sim.wait_for_leaders("a")
+        assert sim.call("b", "GET plain") == b"value"
+
+
+def test_a_replica_that_differs_does_not_lead_while_no_majority_can_confirm_that():
+    with Sim(engine="bitcask") as sim:
+        alter_preferred_leader(sim)
+        sim.kill(sim.leader())
+        sim.run(5)
+        sim.call("a", "CLUSTER VERIFY START")
+        sim.run(30)
+        assert not status(sim)["report"]["mismatch"]["has_majority"]
+        assert sim.call("a", "GET plain") == b"value"
+
+
+def test_a_replica_that_differs_serves_no_stale_reads():
+    with Sim(engine="bitcask") as sim:
+        alter_preferred_leader(sim)
+        with sim.connect("a", cluster_view=True) as wire:
+            assert wire("READONLY") == b"OK"
+            assert wire("GET plain") == b"value"
+
+
 def test_comparisons_of_an_idle_cluster_write_nothing():
     with Sim(verify_interval_s=1) as sim:
         fill(partial(sim.client, "a"))

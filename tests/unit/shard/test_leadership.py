@@ -9,6 +9,7 @@ from respkv.shard.replica.replacement import Condition
 
 FIT = Fitness()
 CORRUPT = Fitness(Condition.CORRUPT)
+SUSPECT = Fitness(is_suspect=True)
 LEAVING = Fitness(is_leaving=True)
 DEGRADED = Fitness(is_degraded=True)
 CUT_OFF = Fitness(missing_links=1)
@@ -22,7 +23,8 @@ def choose(own, b, c, ready="bc", sources="", placed=None):
 @pytest.mark.parametrize(
     ("own", "lesser", "cause"),
     [
-        (CORRUPT, LEAVING, Cause.CONDITION),
+        (CORRUPT, SUSPECT, Cause.CONDITION),
+        (SUSPECT, LEAVING, Cause.SUSPECT),
         (LEAVING, DEGRADED, Cause.LEAVING),
         (DEGRADED, CUT_OFF, Cause.DEGRADED),
         (CUT_OFF, BUILDING, Cause.LINKS),
