@@ -1,8 +1,9 @@
 """Keeps the first ACL change from discarding the users that other nodes have configured.
 
 That change makes one node's users those of the cluster. Nodes therefore tell each other which users they started with,
-and the change is refused unless this node started with the same ones, or the change produces them. Disconnected nodes
-and nodes of 0.9.0 are not compared.
+and the change is refused unless this node started with the same ones, or the change produces them. A member that is
+down is compared by its last report, and blocks the change if this process has none: merging its users when it returns
+could bring back a deleted one. Nodes of 0.9.0 are not compared.
 """
 
 from __future__ import annotations
@@ -31,13 +32,18 @@ class UsersConfigured(Message, tag=USERS_CONFIGURED):
         return cls(0, b"".join(record_line(user) + b"\n" for user in users.values()))
 
 
-def check(peers: Mapping[str, UsersConfigured], own: Users, changed: Users, *, is_reset: bool) -> None:
-    """Raises RespError if a first record of the users `changed` would discard a user of one of the `peers`.
+def check(peers: Mapping[str, UsersConfigured | None], own: Users, changed: Users, *, is_reset: bool) -> None:
+    """Raises RespError if a first record of the users `changed` could discard a user of one of the `peers`.
 
     `own` has the configured users that this node started with. `respkv reset-users` may replace users, but drop none.
     """
     undefined = User(DEFAULT)
     for peer, message in sorted(peers.items()):
+        if message is None:
+            raise errors.generic(
+                f"the first ACL change would give all nodes this node's users, and those of node {peer} are unknown."
+                " Start or remove that node. Until then, edit the configured users and restart the nodes"
+            )
         discarded = [
             name
             for name, user in Users.from_record(message.content, undefined).without_user(undefined).items()

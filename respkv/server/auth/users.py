@@ -115,7 +115,8 @@ class SharedUsers(Service):
         self._disk = disk
         self._peer_versions: dict[str, int] = {}  # peer -> the version that it has confirmed
         self._configured = access.configured.users  # those of the start, whatever ACL LOAD reads later
-        self._peer_users: dict[str, UsersConfigured] = {}
+        self._peer_users: dict[str, UsersConfigured] = {}  # kept while a peer is down
+        self._members: tuple[str, ...] = ()
         self._progress = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._persisted: SystemRecord | None = None  # the record in the local file
@@ -151,6 +152,7 @@ class SharedUsers(Service):
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Keeps the record in the local file once replicas can move, even with a replica. It may precede `start`."""
+        self._members = cluster_map.node_ids
         if cluster_map.has_changed:
             self._needs_file = True
             self._start_persisting()
@@ -294,7 +296,7 @@ class SharedUsers(Service):
                     await self._wait_for_peer_users()
                     has_peer_users = True
                     continue  # the users may have changed meanwhile
-                first_change.check(self._peer_users, self._configured, changed, is_reset=salvages)
+                first_change.check(self._users_of_peers(), self._configured, changed, is_reset=salvages)
             content = access.record_of(changed, saved)
             outcome = await awaited(functools.partial(self._client.write, access.record.version, content))
             if salvages and KnownError.of(outcome) is KnownError.CORRUPT_VALUE:
@@ -306,12 +308,18 @@ class SharedUsers(Service):
             self._on_found(outcome)
 
     async def _wait_for_peer_users(self) -> None:
-        """Waits until shard 0 answers and the connected peers have sent their configured users. Raises RespError."""
-        await self._catch_up()  # an isolated node has no peers to compare, but its write could outlast the isolation
-        messenger = self._messenger
-        while any(messenger.can_send(peer, UsersConfigured) for peer in messenger.peers - self._peer_users.keys()):
-            self._progress.clear()
-            await self._progress.wait()
+        """Waits until shard 0 answers, and then briefly for the peers' configured users. Raises RespError."""
+        await self._catch_up()  # an isolated node should report that, and not that its peers' users are unknown
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._handle.batcher.timeout_s / 2):
+                while None in self._users_of_peers().values():
+                    self._progress.clear()
+                    await self._progress.wait()
+
+    def _users_of_peers(self) -> dict[str, UsersConfigured | None]:
+        """Returns the configured users of the other members and the connected peers; None where they are unknown."""
+        peers = {*self._members, *self._messenger.peers} - {self._messenger.node}
+        return {peer: self._peer_users.get(peer) for peer in peers}
 
     async def _catch_up(self) -> bool:
         """Reads the record from shard 0, and returns whether the local copy was outdated. Raises RespError."""
@@ -368,11 +376,14 @@ class SharedUsers(Service):
 
     def link_up(self, peer: str) -> None:
         self._peer_versions.pop(peer, None)
+        self._peer_users.pop(peer, None)  # it may have restarted with others
+        if not self._messenger.can_send(peer, UsersConfigured):
+            self._peer_users[peer] = UsersConfigured(SHARD, b"")  # a node of 0.9.0 reports none
+            self._progress.set()
         self._messenger.send(peer, UsersConfigured.of(self._configured))
         self._announce(peer)
 
     def link_down(self, peer: str) -> None:
-        self._peer_users.pop(peer, None)
         self._peer_versions.pop(peer, None)
         self._progress.set()
 

@@ -300,9 +300,22 @@ def test_a_first_change_that_waits_for_the_other_nodes_is_compared_with_them() -
 
 def test_a_node_that_is_down_or_lacks_users_does_not_block_the_first_change() -> None:
     with Sim(nodes=3, user=NEW) as sim:
-        restart(sim, "b", user=OLD)
         restart(sim, "c", user=())
         sim.kill("b")
         sim.run(5)
         assert admin(sim, "a", "ACL SETUSER bob") == b"OK"
         assert valid(sim, "c") == ["app new"]
+
+
+def test_a_first_change_does_not_discard_the_users_of_a_node_that_is_down() -> None:
+    with Sim(nodes=3, user=NEW) as sim:
+        restart(sim, "b", user=OLD)
+        sim.kill("b")
+        sim.run(5)
+        assert "discard these of node b: app, leaver." in str(admin(sim, "a", "ACL SETUSER bob"))
+        restart(sim, "a")
+        assert "those of node b are unknown" in str(admin(sim, "a", "ACL SETUSER bob"))
+        restart(sim, "b")
+        assert valid(sim, "b") == ["app old", "leaver secret"]
+        restart(sim, "b", user=NEW)
+        assert admin(sim, "a", "ACL SETUSER bob") == b"OK"
