@@ -65,8 +65,9 @@ def test_the_union_and_the_histogram_of_registers(highest: int, count: int) -> N
     expected = bytes(map(max, *map(hyperloglog.registers_of, values)))
     merged = bytes(hyperloglog.merged(EMPTY, values, 9000).data)
     assert hyperloglog.registers_of(merged) == expected
-    packing, packed = hyperloglog._union(values)
-    assert packing.histogram(packed) == list(map(Counter(expected).__getitem__, range(64)))
+    histogram = list(map(Counter(expected).__getitem__, range(64)))
+    assert hyperloglog._SIX_BITS.histogram(hyperloglog._packed_union(values)) == histogram
+    assert hyperloglog._EIGHT_BITS.histogram(int.from_bytes(expected)) == histogram
     assert hyperloglog.estimate(values) == hyperloglog.estimate([merged])
 
 

@@ -40,7 +40,7 @@ class Node:
             )
             self.group.log = SimpleNamespace(missing=[])
             self.group.is_voter, self.group.configuration = True, Configuration.of(replicas)
-        self.leadership = SimpleNamespace(follows_log=self.group is not None)
+        self.leadership, self.follows_log = self, self.group is not None
         self.hint = "n2"
         self.reads: list[Any] = []
         self.handles = [self]
