@@ -51,7 +51,7 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 _BATCH_WRITES: Final = 4000
 _BATCH_BYTES: Final = 8 << 20
 _COPY_KEYS: Final = 50
-_CLOCK_SKEW_MS: Final = 500  # between the nodes of the target
+_CLOCK_SKEW_MS: Final = 2000  # a leader expires keys by its own clock if that is within a second of the median
 _REDIRECTS_MAX: Final = 5
 _RETRY_S: Final = 1.0
 _FLUSHING: Final = (b"FLUSHALL", b"FLUSHDB")
@@ -336,6 +336,7 @@ class Following:
             target.reconnect()
             self._mark_stale(key for planned in all_planned for key in planned.keys)
             return
+        now_ms = max(now_ms, SYSTEM_CLOCK.unix_ms())  # the connected node's clock may be the wrong one
         rejected = {planned.write.end for planned in target.take_rejected() if planned}
         wrong: set[bytes] = set()
         for write, keys, safe_until_ms in all_planned:
