@@ -38,6 +38,7 @@ from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, 
 from respkv.commands.core.table import COMMANDS, resolve
 from respkv.errors import KnownError
 from respkv.keyspace import rdb
+from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.rdb.strings import UNLIMITED, Reader
 from respkv.keyspace.rdb.values import STRING_CODE
 from respkv.keyspace.system import DATABASES_MAX, LAYOUT
@@ -136,6 +137,8 @@ class _Replay:
             try:
                 if words[0].upper() == b"SELECT":
                     database = _checked_database(int(words[1]))
+                elif words[0].upper() == b"TRIMSLOTS":
+                    self._trim_slots(words)
                 elif command := for_client(words):
                     self._replay(database, command)
             except (IndexError, ValueError):
@@ -175,6 +178,15 @@ class _Replay:
         else:
             for command in restoring(item.name, item.expire_ms, item.payload, replaces=False):
                 self._add(database, list(map(_as_bytes, command)))
+
+    def _trim_slots(self, words: list[bytes]) -> None:
+        """Deletes the keys of the slots that another master has taken over: TRIMSLOTS RANGES count first last ..."""
+        self._flush()
+        for first, last in zip(words[3::2], words[4::2], strict=True):
+            slots = range(max(0, int(first)), min(int(last) + 1, SLOTS))
+            keys = [key for key in self._shard.keys_in(slots) if key not in self._aliased]
+            for key in keys + [key for key in self._aliased.values() if slot_of(key) in slots]:
+                self._add(0, [b"DEL", key])
 
     def _set_placeholder(self, database: int, key: bytes, unsupported_type: str, expire_ms: int) -> None:
         self._maybe_placeholders.add((self._stored_in[database], key))

@@ -92,6 +92,11 @@ class ScratchShard:
         db = self._machine.db.database(database)
         return (db.string(key) or b"") if db.type_of(key) == STRING else b""
 
+    def keys_in(self, slots: range) -> list[bytes]:
+        """The keys of database 0 in `slots`."""
+        self._machine.db.now_ms = FROZEN_MS
+        return [key for slot in slots for key in self._machine.db.keys.in_slot(slot)]
+
     def libraries(self) -> bytes:
         """The shard's function libraries, as the payload of FUNCTION DUMP."""
         return self._machine.scripts.libraries.dump()

@@ -73,6 +73,13 @@ def test_commands_that_are_logged_without_being_writes_are_accepted(text: str) -
     assert replay(f"{text}; SET a 1") == {b"a": b"1"}
 
 
+def test_the_keys_of_slots_that_have_moved_away_are_removed() -> None:
+    """`a`, `b` and `c` are in the slots 15495, 3300 and 7365."""
+    long = "{b}" + "k" * 70_000
+    log = f"MSET a 1 b 1 c 1; RPUSH {{b}}list 1; SET {long} 1; TRIMSLOTS RANGES 2 0 3300 15495 15495; INCR a"
+    assert replay(f"{log}; COPY {long} copy") == {b"a": b"1", b"c": b"1"}
+
+
 def test_an_exec_without_multi_is_ignored() -> None:
     assert replay("SET a 1; EXEC; INCR a") == {b"a": b"2"}
 
