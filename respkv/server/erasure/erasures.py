@@ -1,9 +1,13 @@
-"""Runs a node's erasures, one at a time, and keeps their outcome for INFO."""
+"""Runs a node's erasures, one at a time, and keeps their outcome for INFO.
+
+A snapshot or a migration copies the records of a node that may not have been erased yet. So a complete erasure is
+repeated for each replica that receives either.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 import structlog
 
@@ -13,6 +17,7 @@ from respkv.server.erasure.replica import Incomplete, ReplicaErasure
 from respkv.server.host.process import NodeControl
 from respkv.server.host.replicas import LocalReplicas
 from respkv.shard.protocol.operations import FOLD_SINCE_PROTOCOL
+from respkv.shard.replica.replica import Replica
 from respkv.storage.errors import StorageError
 from respkv.system.clock import Clock
 from respkv.system.threads import Worker
@@ -50,42 +55,61 @@ class Erasures:
         self._now = clock.now
         self._began_at = 0.0
         self._task: asyncio.Task[None] | None = None
+        self._completed: dict[int, ReplicaErasure] | None = None  # by shard; None unless the last one was complete
 
     @property
     def is_running(self) -> bool:
-        return self._task is not None
+        """Whether one runs, or waits to be repeated."""
+        return self._task is not None or bool(self._outdated())
 
     @property
     def current_s(self) -> float:
         """The duration of the running one so far, or -1."""
-        return self._now() - self._began_at if self.is_running else -1.0
+        return self._now() - self._began_at if self._task else -1.0
 
     def request(self) -> bool:
         """Starts an erasure and returns True, or schedules one if another is running."""
-        if self.is_running:
+        if self._task is not None:
             self.is_scheduled = True
             return False
-        self._began_at = self._now()
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._start(self._replicas)
         return True
 
-    async def _run(self) -> None:
+    def repeat_if_outdated(self) -> None:
+        """Call it regularly, but not during a membership change, which would make the erasure fail."""
+        if self._task is None and self._completed is not None:
+            self._completed = {shard: each for shard, each in self._completed.items() if not each.is_outdated}
+            if outdated := self._outdated():
+                self._start(outdated)
+
+    def _outdated(self) -> list[Replica]:
+        if self._completed is None:
+            return []
+        erased = {shard for shard, each in self._completed.items() if not each.is_outdated}
+        return [each for each in self._replicas if each.shard.id not in erased]
+
+    def _start(self, replicas: Iterable[Replica]) -> None:
+        erasures = {each.shard.id: ReplicaErasure(each, self._worker, self._can_fold) for each in replicas}
+        self._began_at = self._now()
+        self._task = asyncio.get_running_loop().create_task(self._run(erasures))
+
+    async def _run(self, erasures: dict[int, ReplicaErasure]) -> None:
         try:
-            is_complete = await self._erase()
+            is_complete = await self._erase(erasures)
         except Exception:  # nothing awaits this task
             log.exception("erasure_incomplete", reason="an internal error")
             is_complete = False
         self.count, self.failures = self.count + 1, 0 if is_complete else self.failures + 1
         self.last_s, self._task = self.current_s, None
+        self._completed = (self._completed or {}) | erasures if is_complete else None
         if is_complete:
             log.info("erasure_completed", duration_ms=round(1000 * self.last_s))
         if self.is_scheduled:
             self.is_scheduled = False
             self.request()
 
-    async def _erase(self) -> bool:
+    async def _erase(self, erasures: dict[int, ReplicaErasure]) -> bool:
         """Returns whether it is complete. Data files are rewritten in any case, because that frees disk space."""
-        erasures = {each.shard.id: ReplicaErasure(each, self._worker, self._can_fold) for each in self._replicas}
         is_complete = True
         for shard, erasure in erasures.items():
             for step in (erasure.remove_from_live_records, erasure.rewrite_data_files, erasure.delete_index_files):
@@ -100,7 +124,7 @@ class Erasures:
         self._control.sync_journal()
         if not is_rewritten:
             log.warning("erasure_incomplete", reason="the disk has no room for a new journal; free some space")
-        elif self._journal.logs.keys() != erasures.keys():
+        elif self._journal.logs.keys() != {each.shard.id for each in self._replicas}:
             log.warning("erasure_incomplete", reason="the node has got or lost a replica")
             return False
         return is_rewritten

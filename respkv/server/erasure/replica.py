@@ -62,6 +62,11 @@ class ReplicaErasure:
         self._index = 0  # no later entry has a value that must be erased
         self._slot_epoch = replica.machine.db.slot_record.epoch
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a snapshot or a migration may have brought records since this erasure began."""
+        return self._engine.closed or self._replica.machine.db.slot_record.epoch != self._slot_epoch
+
     async def remove_from_live_records(self) -> None:
         now_ms = await self._catch_up()
         self._check_slots()

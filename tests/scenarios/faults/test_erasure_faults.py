@@ -19,8 +19,18 @@ def is_running(sim: Sim, name: str) -> bool:
     return sim.info(name, "persistence")["aof_rewrite_in_progress"] == "1"
 
 
-def all_bytes(sim: Sim) -> bytes:
-    paths = sim.replica("a").store.path.parent.rglob("*")
+def erase(sim: Sim, name: str) -> None:
+    sim.call(name, "BGREWRITEAOF")
+    wait_for_success(sim, name)
+
+
+def wait_for_success(sim: Sim, name: str) -> None:
+    sim.run_until(lambda: not is_running(sim, name))
+    assert sim.info(name, "persistence")["aof_last_bgrewrite_status"] == "ok"
+
+
+def all_bytes(sim: Sim, name: str = "a") -> bytes:
+    paths = sim.replica(name).store.path.parent.rglob("*")
     return b"".join(path.read_bytes().rstrip(b"\0") for path in paths if path.is_file())
 
 
@@ -144,6 +154,43 @@ def test_an_erasure_fails_if_a_snapshot_replaces_the_rewritten_files(monkeypatch
         pause.is_over = True
         sim.run_until(lambda: not is_running(sim, "c"))
         assert "replaced" in sim.events("erasure_incomplete")[0]["reason"]
+
+
+@pytest.mark.slow
+def test_an_erasure_is_repeated_after_a_snapshot_from_a_node_that_has_had_none() -> None:
+    secret = random.Random(1).randbytes(16)
+    with Sim() as sim:
+        sim.client("a").set("k", secret)
+        sim.call("a", "DEL k")
+        erase(sim, "c")
+        sim.isolate("c", notice=True)
+        sim.call("a", "SET missed 1")
+        sim.run(1)
+        trim_logs(sim, "ab", force=True)
+        sim.heal()
+        sim.run_until("snapshot_installed", on="c")
+        assert secret in all_bytes(sim, "c")
+        wait_for_success(sim, "c")
+        assert secret not in all_bytes(sim, "c")
+        sim.run(15)
+        assert len(sim.events("erasure_completed")) == 2
+
+
+@pytest.mark.slow
+def test_an_erasure_is_repeated_after_slots_arrive_from_a_node_that_has_had_none() -> None:
+    secret = random.Random(1).randbytes(16)
+    with Sim(nodes=2, shards=2, replicas=1) as sim:
+        name = sim.leader(0)
+        client = sim.client(name)
+        for key in "ab":  # one in each shard
+            client.hset(key, mapping={str(number): bytes(30) for number in range(500)} | {"secret": secret})
+            client.hdel(key, "secret")
+        erase(sim, name)
+        assert secret not in all_bytes(sim, name)
+        sim.operate("REMOVE-SHARD 1")
+        wait_for_success(sim, name)
+        assert secret not in all_bytes(sim, name)
+        assert not sim.events("erasure_incomplete")
 
 
 def test_nothing_is_folded_on_a_nearly_full_disk() -> None:
