@@ -29,7 +29,7 @@ from respkv.peers.peers import Peers
 from respkv.raft.journal import Journal
 from respkv.server.server import Server
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.pace import BatchPacer
+from respkv.shard.pipeline.leading.pace import BatchPacer
 from respkv.shard.replica.replica import Replica
 
 

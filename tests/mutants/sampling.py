@@ -19,7 +19,7 @@ from cosmic_ray.operators.provider import OperatorProvider
 _OUTCOME_RULES = "ahead applier epochs inflight logged_replies outcome_* splitting undelivered unlogged"
 _PATTERNS = (
     *(f"shard/{package}/*" for package in ("cross_shard", "migration", "state")),
-    *(f"shard/pipeline/{module}" for module in _OUTCOME_RULES.split()),
+    *(f"shard/pipeline/**/{module}" for module in _OUTCOME_RULES.split()),
     *(f"keyspace/{module}" for module in ("ahead", "view", "write_txn")),
 )
 SOURCES = sorted(path for pattern in _PATTERNS for path in Path("respkv").glob(f"{pattern}.py") if path.stem != "stats")

@@ -13,7 +13,9 @@ from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.suspension import SLICE_S
 from respkv.server.clients.connection import Connection
 from respkv.shard.overload import budget, costs, line
-from respkv.shard.pipeline import batcher, forward_client, splitting, turns
+from respkv.shard.pipeline.batching import batcher, splitting
+from respkv.shard.pipeline.forwarding import forward_client
+from respkv.shard.pipeline.holding import turns
 from respkv.shard.state import executor
 
 if TYPE_CHECKING:

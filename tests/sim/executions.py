@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
 
-from respkv.shard.pipeline.reads import SHARED_REQUESTS_MAX
+from respkv.shard.pipeline.reading.reads import SHARED_REQUESTS_MAX
 from tests.sim.cluster import Sim
 from tests.sim.replica import SimReplica
 

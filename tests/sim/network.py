@@ -21,7 +21,7 @@ from respkv.peers.frames import is_large, lanes_awaited, lanes_held
 from respkv.peers.link import URGENT_KIND_MAX
 from respkv.peers.messages import CONTROL_KINDS
 from respkv.raft.messages import DISMISSAL
-from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S
+from respkv.shard.pipeline.batching.batcher import TRANSFER_BYTES_PER_S
 from respkv.shard.protocol.messages import FORWARDED, LATER, READ_DONE
 from tests.sim.checks.excuses import Cause
 

@@ -27,12 +27,12 @@ from respkv.raft.log import ShardLog
 from respkv.reply import LargeBulk, RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.sender import Sender
-from respkv.shard.pipeline.batch_runner import BatchRunner
-from respkv.shard.pipeline.batcher import ClientBatch
-from respkv.shard.pipeline.forward_client import ForwardClient
-from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches
-from respkv.shard.pipeline.proposer import Proposer
-from respkv.shard.pipeline.reads import Read, Reads
+from respkv.shard.pipeline.batching.batcher import ClientBatch
+from respkv.shard.pipeline.batching.inflight import ForwardedBatch, InFlightBatches
+from respkv.shard.pipeline.forwarding.forward_client import ForwardClient
+from respkv.shard.pipeline.leading.batch_runner import BatchRunner
+from respkv.shard.pipeline.leading.proposer import Proposer
+from respkv.shard.pipeline.reading.reads import Read, Reads
 from respkv.shard.replica import replica as replica_module
 from respkv.shard.state import machine as machine_module
 from respkv.shard.state.script_calls import Script

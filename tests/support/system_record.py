@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from respkv.keyspace.system import NONE, SystemRecord
 from respkv.reply import RespError
-from respkv.shard.pipeline.admission import Admission
+from respkv.shard.pipeline.batching.admission import Admission
 from tests.support.clock import LONG_S
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from respkv.commands.core.table import find
 from respkv.server.clients.batches import commands_of
 from respkv.server.clients.connection import Connection
-from respkv.shard.pipeline.overdue import may_pop
+from respkv.shard.pipeline.batching.overdue import may_pop
 
 
 def awaits_pop(connection: Connection) -> bool:
-    """Whether a command that may pop (`respkv.shard.pipeline.overdue`) has been submitted and not answered yet."""
+    """Whether a command that may pop (`respkv.shard.pipeline.batching.overdue`) is submitted and not answered yet."""
     read_keys: set[bytes] = set()
     commands = (args for entry in connection.reply_queue for args in commands_of(connection, entry))
     return not connection.has_lost_socket and any(_may_pop(args, read_keys) for args in commands)

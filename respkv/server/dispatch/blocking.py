@@ -1,14 +1,14 @@
 """The client's side of blocking commands such as BLPOP: the timeout, CLIENT UNBLOCK and disconnects.
 
-The shard keeps the wait queues and serves the command (`respkv.shard.pipeline.blocked`). The client's subsequent
-commands wait until it is answered.
+The shard keeps the wait queues and serves the command (`respkv.shard.pipeline.blocking.blocked`). The client's
+subsequent commands wait until it is answered.
 
 When the slot of one of its keys moves to another shard, a command is *rerouted*: it is withdrawn from the wait queues,
 and submitted again with its original deadline, arrival time and stream IDs. If it times out meanwhile and has not
 checked all its keys yet, it is submitted again only to do that.
 
-An XREAD whose reply was lost (`respkv.shard.pipeline.logged_replies`) is submitted again in the same way. So is a
-command that the leader has handed back (`respkv.shard.state.wait_queues`).
+An XREAD whose reply was lost (`respkv.shard.pipeline.leading.logged_replies`) is submitted again in the same way. So is
+a command that the leader has handed back (`respkv.shard.state.wait_queues`).
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ from respkv.server.metrics.readiness import Readiness
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.batching.batcher import ClientBatch
 
 POLL_S: Final = 0.005  # polling keeps callbacks off the path of replies
 KEYS_MAX: Final = 100_000  # once this many are fenced, the fence of further late writes covers all keys

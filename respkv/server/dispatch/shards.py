@@ -20,7 +20,7 @@ from respkv.reply_limit import size_of
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.admission import Admission
+from respkv.shard.pipeline.batching.admission import Admission
 from respkv.shard.pipeline.callers import Caller, Entrance
 from respkv.shard.state.settings import LookupCounts
 from respkv.storage.engine import LargeValueReader

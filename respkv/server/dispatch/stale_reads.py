@@ -24,7 +24,7 @@ from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.leader_hint import LeaderHint
-from respkv.shard.pipeline.reads import ATTEMPTS_MAX
+from respkv.shard.pipeline.reading.reads import ATTEMPTS_MAX
 from respkv.storage.errors import Damaged
 from respkv.storage.fetching import Fetch
 from respkv.system.clock import Clock

@@ -23,8 +23,8 @@ from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline import splitting
-from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.batching import splitting
+from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.protocol.blocking import BLOCK_OP, WITHDRAW_OP, Block
 from respkv.shard.protocol.cross_shard import CROSS_OP
 from respkv.shard.protocol.operations import TRANSACTIONS, barrier_read, can_read

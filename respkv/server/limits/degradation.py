@@ -34,7 +34,7 @@ from respkv.commands.core.table import Growth
 from respkv.raft.group import Group
 from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.limits.eviction import Evictor
-from respkv.shard.pipeline.admission import Resource, Restriction
+from respkv.shard.pipeline.batching.admission import Resource, Restriction
 from respkv.shard.replica.replica import Replica
 from respkv.system.clock import Clock
 

@@ -33,7 +33,7 @@ from respkv.fileio.disk import Disk
 from respkv.raft.group import Group
 from respkv.raft.spool import NO_SPACE
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.admission import Restriction
+from respkv.shard.pipeline.batching.admission import Restriction
 from respkv.storage.engine import Maintenance
 
 log = structlog.get_logger()

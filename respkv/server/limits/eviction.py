@@ -48,7 +48,7 @@ from respkv.server.limits.eviction_requests import Demand, EvictionRequest, Sett
 from respkv.server.limits.usage_limit import UsageLimit
 from respkv.server.limits.victim_quotas import Quota, VictimQuotas, VictimScores
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.admission import Restriction
+from respkv.shard.pipeline.batching.admission import Restriction
 from respkv.shard.pipeline.callers import awaited
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.replica.replica import Replica

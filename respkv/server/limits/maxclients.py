@@ -16,7 +16,7 @@ from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Config, Live
 from respkv.server.limits import fd_budget
-from respkv.shard.pipeline.admission import Restriction
+from respkv.shard.pipeline.batching.admission import Restriction
 from respkv.shard.replica.replica import Replica
 
 log = structlog.get_logger()

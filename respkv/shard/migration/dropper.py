@@ -14,7 +14,7 @@ from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.slots import SlotRecord, slot_set
 from respkv.reply import Reply, RespError
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.background import Throttle
+from respkv.shard.pipeline.jobs.background import Throttle
 from respkv.shard.protocol.migration import DropKeys, FinishDrop, request_args
 from respkv.shard.protocol.operations import SWEEP_OP
 from respkv.shard.state.indexes import Indexes

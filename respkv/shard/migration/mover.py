@@ -12,7 +12,7 @@ from respkv.reply import Reply
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.dropper import Dropper
 from respkv.shard.migration.sender import Sender
-from respkv.shard.pipeline.background import Throttle
+from respkv.shard.pipeline.jobs.background import Throttle
 from respkv.shard.protocol.migration import AdoptEpoch, Cancel, request_args
 from respkv.shard.replica.repair import Repair
 from respkv.shard.state.machine import Machine

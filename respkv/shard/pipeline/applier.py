@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from respkv.shard.pipeline.blocked import BlockedClients
-from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
+from respkv.shard.pipeline.batching.inflight import InFlightBatches, Proposal
+from respkv.shard.pipeline.blocking.blocked import BlockedClients
 from respkv.shard.protocol.entry import Entry, columns_of, decode_entry, is_entry
 from respkv.shard.protocol.large_values import ChunkedApplier, Offload
 from respkv.shard.protocol.legacy import is_legacy

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from respkv.shard.pipeline.background import Load
+from respkv.shard.pipeline.jobs.background import Load
 from respkv.shard.pipeline.leader_hint import LeaderHint
-from respkv.shard.pipeline.round_load import RoundLoad
+from respkv.shard.pipeline.leading.round_load import RoundLoad
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 

@@ -6,8 +6,8 @@ An entry is a zero byte followed by the MessagePack array `[now_ms, origins, wri
 - `origins`: the forwarded requests that the entry executes, as `[node, request, replies]`. A node thus learns the
   outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.peers.codec`, or
   is empty if they were left out. An error may replace a large reply whose data can be read again
-  (`respkv.shard.pipeline.logged_replies`). `request` is the number that `node` gave the request. If the entry completes
-  a blocking command such as BLPOP, `request` is instead the negated number of the blocked client. Clients in
+  (`respkv.shard.pipeline.leading.logged_replies`). `request` is the number that `node` gave the request. If the entry
+  completes a blocking command such as BLPOP, `request` is instead the negated number of the blocked client. Clients in
   XREAD are not listed.
 - `writes`: records in columns, as `[0, buckets, keys, sizes, records, fields]` (`storage.batch.Columns`). `records` is
   the concatenation of the records, and `sizes` has their lengths. `fields` has each record's expiry time, or a marker

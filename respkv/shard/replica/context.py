@@ -10,7 +10,7 @@ from respkv.config import Config
 from respkv.fileio.disk import Disk
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
-from respkv.shard.pipeline.pace import BatchPacer
+from respkv.shard.pipeline.leading.pace import BatchPacer
 from respkv.shard.replica.snapshots import RateLimit
 from respkv.system.fetch_pool import FetchPool
 from respkv.system.pending_jump import PendingJump

@@ -10,7 +10,7 @@ import pytest
 from respkv.raft.messages import APPEND, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
 from respkv.server.limits import degradation
 from respkv.server.limits.degradation import CONFIRM_S
-from respkv.shard.pipeline.inflight import Proposal
+from respkv.shard.pipeline.batching.inflight import Proposal
 from respkv.shard.protocol.messages import FORWARDED
 from respkv.shard.replica.space import PROBE_EVERY_S
 from respkv.tunables import Tunables

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.shard.pipeline.undelivered import LOGGED_BYTES_MAX
+from respkv.shard.pipeline.blocking.undelivered import LOGGED_BYTES_MAX
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.network import DEAD_AFTER_S

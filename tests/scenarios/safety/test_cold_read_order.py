@@ -2,7 +2,7 @@
 
 from itertools import product
 
-from respkv.shard.pipeline.execution import State
+from respkv.shard.pipeline.leading.execution import State
 from tests.sim import cold, slot_moves
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds

@@ -10,7 +10,7 @@ import pytest
 
 from respkv.raft.messages import ACK
 from respkv.shard.cross_shard.messages import Unavailable
-from respkv.shard.pipeline.execution import NOTIFY_AFTER_S, State
+from respkv.shard.pipeline.leading.execution import NOTIFY_AFTER_S, State
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.state.executor import Executor
 from respkv.tunables import Tunables

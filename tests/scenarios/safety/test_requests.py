@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from respkv.raft.messages import ACK
-from respkv.shard.pipeline import proposer
+from respkv.shard.pipeline.leading import proposer
 from respkv.shard.protocol.messages import FORWARD, FORWARDED
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds

@@ -195,7 +195,7 @@ def test_flushed_values_are_erased(engine: str, command: str) -> None:
 
 
 def test_keys_that_have_expired_but_were_not_removed_are_erased(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("respkv.shard.pipeline.expiry.ActiveExpiry.tick", lambda _self: None)
+    monkeypatch.setattr("respkv.shard.pipeline.jobs.expiry.ActiveExpiry.tick", lambda _self: None)
     with Sim(nodes=1, tunables=SMALL_PAGES) as sim:
         for name in filter(lambda each: "expired" in each, CASES):
             for step in CASES[name]:

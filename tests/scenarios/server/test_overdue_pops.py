@@ -3,7 +3,7 @@
 import pytest
 
 from respkv.raft.messages import ACK
-from respkv.shard.pipeline.overdue import POP_TIMEOUTS, may_pop
+from respkv.shard.pipeline.batching.overdue import POP_TIMEOUTS, may_pop
 from respkv.shard.protocol.messages import FORWARD
 from tests.sim.cluster import Sim
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.shard.pipeline.background import WINDOW_S
-from respkv.shard.pipeline.expiry import REQUEST_KEYS
+from respkv.shard.pipeline.jobs.background import WINDOW_S
+from respkv.shard.pipeline.jobs.expiry import REQUEST_KEYS
 from tests.sim.cluster import Sim
 
 BACKLOG = 3 * REQUEST_KEYS + 1

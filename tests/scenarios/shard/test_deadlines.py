@@ -8,7 +8,7 @@ import pytest
 
 from respkv.raft.messages import ACK, APPEND
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.forward_server import Forwarded
+from respkv.shard.pipeline.forwarding.forward_server import Forwarded
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, READ, ForwardResponse
 from tests.scenarios.shard.support import append, assert_converged, outcomes, stored

@@ -2,7 +2,7 @@
 
 import pytest
 
-from respkv.shard.pipeline.execution import State
+from respkv.shard.pipeline.leading.execution import State
 from tests.sim import cold
 from tests.sim.cluster import Sim
 from tests.sim.executions import slow_scripts

@@ -10,7 +10,7 @@ import pytest
 from respkv.peers.frames import is_large
 from respkv.raft import chunking
 from respkv.raft.messages import APPEND, EXTEND_TIMEOUT
-from respkv.shard.pipeline.forward_server import REPLY_BYTES_MAX
+from respkv.shard.pipeline.forwarding.forward_server import REPLY_BYTES_MAX
 from respkv.shard.protocol.messages import LATER, READ_DONE
 from respkv.tunables import Tunables
 from tests.scenarios.shard.support import append, assert_converged, last_index, stored

@@ -32,7 +32,7 @@ ALLOWED = {
 """The places that may always block, with their reasons."""
 
 PREFETCHED = {
-    "shard.pipeline.pending_read:LargeReads.advance": "The value was fetched when it was opened. This reads 4 MiB.",
+    "shard.pipeline.reading.pending_read:LargeReads.advance": "The value was fetched when opened. This reads 4 MiB.",
     "shard.state.indexes:Indexes.load_definitions": "An entry that changes a definition reads all, at most 256.",
     "shard.replica.key_repair:KeyRepair.on_request": "The first key of a request is always read.",
     "shard.replica.key_repair:KeyRepair._take_records": "The first key of a repairing entry is always read.",

@@ -1,4 +1,4 @@
-"""Planted bugs in the rules for executions that run ahead (`respkv.shard.pipeline.ahead`)."""
+"""Planted bugs in the rules for executions that run ahead (`respkv.shard.pipeline.leading.ahead`)."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.view import ReadView
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.server.events.notify import ShardObserver
-from respkv.shard.pipeline import ahead
-from respkv.shard.pipeline.ahead import EntriesInFlight
-from respkv.shard.pipeline.execution import Execution, State
-from respkv.shard.pipeline.leader import LeaderRole
-from respkv.shard.pipeline.proposer import Proposer
+from respkv.shard.pipeline.leading import ahead
+from respkv.shard.pipeline.leading.ahead import EntriesInFlight
+from respkv.shard.pipeline.leading.execution import Execution, State
+from respkv.shard.pipeline.leading.leader import LeaderRole
+from respkv.shard.pipeline.leading.proposer import Proposer
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.wait_queues import WaitQueues
 from tests.sim.mutations.planting import Replace, mutation, wrap

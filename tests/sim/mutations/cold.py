@@ -6,11 +6,11 @@ from math import inf
 from unittest.mock import patch
 
 from respkv.keyspace.suspension import Suspender
-from respkv.shard.pipeline import batcher
-from respkv.shard.pipeline.cold_batches import ColdBatches
-from respkv.shard.pipeline.forward_client import ForwardClient
-from respkv.shard.pipeline.leader import LeaderRole
-from respkv.shard.pipeline.reads import Reads
+from respkv.shard.pipeline.batching import batcher
+from respkv.shard.pipeline.forwarding.forward_client import ForwardClient
+from respkv.shard.pipeline.leading.cold_batches import ColdBatches
+from respkv.shard.pipeline.leading.leader import LeaderRole
+from respkv.shard.pipeline.reading.reads import Reads
 from respkv.storage.bitcask.reading import BitcaskReader
 from respkv.system.fetch_pool import FetchPool
 from tests.sim.mutations.planting import Replace, mutation, wrap

@@ -14,11 +14,11 @@ from respkv.raft.timing import EXPIRED
 from respkv.server.dispatch import runner
 from respkv.server.dispatch.batched.held import HeldReads
 from respkv.server.events.tracking import Tracking
-from respkv.shard.pipeline.ahead import EntriesInFlight
-from respkv.shard.pipeline.confirmations import Confirmations
 from respkv.shard.pipeline.leader_hint import LeaderHint
-from respkv.shard.pipeline.reads import Reads
-from respkv.shard.pipeline.unlogged import UnloggedBatches
+from respkv.shard.pipeline.leading.ahead import EntriesInFlight
+from respkv.shard.pipeline.leading.unlogged import UnloggedBatches
+from respkv.shard.pipeline.reading.confirmations import Confirmations
+from respkv.shard.pipeline.reading.reads import Reads
 from respkv.shard.state.recent_writes import RecentWrites
 from tests.sim.mutations.planting import Replace, mutation, wrap
 from tests.sim.parameters import PAUSED_LEADERS

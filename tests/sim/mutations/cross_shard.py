@@ -22,8 +22,8 @@ from respkv.shard.cross_shard.pacer import RoundPacer
 from respkv.shard.cross_shard.participant import Participant, Phase
 from respkv.shard.cross_shard.round import Round
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
-from respkv.shard.pipeline.leader import LeaderRole
-from respkv.shard.pipeline.unlogged import UnloggedBatches
+from respkv.shard.pipeline.leading.leader import LeaderRole
+from respkv.shard.pipeline.leading.unlogged import UnloggedBatches
 from respkv.shard.protocol import operations
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, OUTCOME_OP, VALIDATE_OP
 from respkv.shard.state import locks, recent_writes, wait_queues

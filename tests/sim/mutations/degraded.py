@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from respkv.shard.pipeline.admission import Admission
+from respkv.shard.pipeline.batching.admission import Admission
 from tests.sim.mutations.planting import Replace, mutation
 
 

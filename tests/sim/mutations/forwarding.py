@@ -5,10 +5,10 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline import outcome_server
-from respkv.shard.pipeline.outcome_client import OutcomeClient
-from respkv.shard.pipeline.outcome_server import OutcomeServer
-from respkv.shard.pipeline.reads import Reads
+from respkv.shard.pipeline.forwarding import outcome_server
+from respkv.shard.pipeline.forwarding.outcome_client import OutcomeClient
+from respkv.shard.pipeline.forwarding.outcome_server import OutcomeServer
+from respkv.shard.pipeline.reading.reads import Reads
 from respkv.shard.protocol.messages import NOT_APPLIED
 from tests.sim.mutations.planting import Replace, mutation, wrap
 

@@ -10,7 +10,7 @@ from respkv.raft.journal import Journal
 from respkv.raft.rejoin import VoterRecovery
 from respkv.server.auth.users import SharedUsers
 from respkv.server.limits import degradation
-from respkv.shard.pipeline.inflight import InFlightBatches
+from respkv.shard.pipeline.batching.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.replica.space import SpaceGuard
 from tests.sim.mutations.planting import Replace, mutation, wrap

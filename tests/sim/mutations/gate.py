@@ -21,7 +21,7 @@ from respkv.server.dispatch.multi_step import MultiStepCall
 from respkv.server.limits.pause import Pause
 from respkv.server.routing import SlotRouter
 from respkv.server.server import Server
-from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.protocol.runs import command_of
 from tests.sim.mutations.planting import Replace, mutation, wrap
 

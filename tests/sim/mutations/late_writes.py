@@ -7,7 +7,8 @@ from typing import Any
 from respkv.reply import RespError
 from respkv.server.dispatch.fences import Fences
 from respkv.server.dispatch.unfinished_writes import LateWrites
-from respkv.shard.pipeline import batch_runner, overdue, proposer
+from respkv.shard.pipeline.batching import overdue
+from respkv.shard.pipeline.leading import batch_runner, proposer
 from tests.sim.mutations.planting import Replace, mutation, wrap
 from tests.sim.parameters import FAULTS, LARGE_VALUES, Parameters
 

@@ -19,12 +19,12 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.migration import handover
 from respkv.shard.migration.copy import SlotCopy
 from respkv.shard.migration.rows import RowReader
-from respkv.shard.pipeline import reads
-from respkv.shard.pipeline.epochs import Screened, SlotEpochs
-from respkv.shard.pipeline.forward_server import ForwardServer
-from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.pipeline.batching.epochs import Screened, SlotEpochs
+from respkv.shard.pipeline.forwarding.forward_server import ForwardServer
 from respkv.shard.pipeline.leader_hint import LeaderHint
-from respkv.shard.pipeline.reads import Reads
+from respkv.shard.pipeline.leading.leader import LeaderRole
+from respkv.shard.pipeline.reading import reads
+from respkv.shard.pipeline.reading.reads import Reads
 from respkv.shard.protocol.migration import PURGED
 from respkv.shard.protocol.operations import system_op
 from respkv.shard.state import migration as ops

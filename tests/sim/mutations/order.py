@@ -18,9 +18,9 @@ from respkv.server.events.peer_messages import DeliverSequence
 from respkv.server.events.pubsub import Messaging
 from respkv.server.events.sequences import PushSequences
 from respkv.server.events.tracking import Tracking
-from respkv.shard.pipeline.batcher import ClientBatch
-from respkv.shard.pipeline.blocked import BlockedClients
-from respkv.shard.pipeline.inflight import InFlightBatches
+from respkv.shard.pipeline.batching.batcher import ClientBatch
+from respkv.shard.pipeline.batching.inflight import InFlightBatches
+from respkv.shard.pipeline.blocking.blocked import BlockedClients
 from tests.sim.mutations.planting import Replace, mutation, wrap
 from tests.sim.parameters import (
     CACHE_TASKS,

@@ -1,14 +1,14 @@
-"""Planted bugs in the turns of costly commands (`respkv.shard.pipeline.turns`)."""
+"""Planted bugs in the turns of costly commands (`respkv.shard.pipeline.holding.turns`)."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from respkv.server.clients.backlog import NodeBacklog
-from respkv.shard.pipeline import splitting
-from respkv.shard.pipeline.batcher import ClientBatch
-from respkv.shard.pipeline.forward_client import ForwardClient
-from respkv.shard.pipeline.turns import Turns
+from respkv.shard.pipeline.batching import splitting
+from respkv.shard.pipeline.batching.batcher import ClientBatch
+from respkv.shard.pipeline.forwarding.forward_client import ForwardClient
+from respkv.shard.pipeline.holding.turns import Turns
 from tests.sim.mutations.planting import Replace, mutation, wrap
 from tests.sim.parameters import FAULTS
 

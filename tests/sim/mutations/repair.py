@@ -11,7 +11,7 @@ from respkv.control.verification.leader import ComparisonLeader
 from respkv.fileio.removal import remove_tree
 from respkv.raft.follower import Follower
 from respkv.raft.rejoin import VoterRecovery
-from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.pipeline.leading.leader import LeaderRole
 from respkv.shard.replica import repair, replacement, store
 from respkv.shard.replica.checksum import ChecksumJob
 from respkv.shard.replica.discard import Discard

@@ -1,13 +1,13 @@
-"""Planted bugs in the rules for batches that change nothing (`respkv.shard.pipeline.unlogged`)."""
+"""Planted bugs in the rules for batches that change nothing (`respkv.shard.pipeline.leading.unlogged`)."""
 
 from __future__ import annotations
 
 from typing import Any
 from unittest.mock import patch
 
-from respkv.shard.pipeline.batcher import ClientBatch
-from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, InFlightBatches
-from respkv.shard.pipeline.unlogged import UnloggedBatches, UnloggedReplies
+from respkv.shard.pipeline.batching.batcher import ClientBatch
+from respkv.shard.pipeline.batching.inflight import IN_FLIGHT_MAX, InFlightBatches
+from respkv.shard.pipeline.leading.unlogged import UnloggedBatches, UnloggedReplies
 from respkv.shard.state import machine
 from tests.sim.mutations.planting import Replace, mutation, wrap
 

@@ -15,7 +15,7 @@ from respkv.keyspace.system import SystemRecord
 from respkv.node.reset_users import REQUEST_FILE, ResetRequests, Result
 from respkv.reply import RespError
 from respkv.server.auth.access import Access
-from respkv.shard.pipeline.admission import Restriction
+from respkv.shard.pipeline.batching.admission import Restriction
 from tests.support import virtual_time
 from tests.support.clock import stopped_clock
 from tests.support.system_record import Shard

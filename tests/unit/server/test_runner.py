@@ -34,8 +34,8 @@ from respkv.server.metrics.timekeeper import TIMED_ALONE_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.server import drop_connection
 from respkv.shard.overload.budget import Budget
-from respkv.shard.pipeline.admission import Admission
-from respkv.shard.pipeline.batcher import Batcher
+from respkv.shard.pipeline.batching.admission import Admission
+from respkv.shard.pipeline.batching.batcher import Batcher
 from respkv.shard.pipeline.callers import Caller
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged

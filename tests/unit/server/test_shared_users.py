@@ -19,7 +19,7 @@ from respkv.server.auth.users import USERS_ACK, USERS_RECORD
 from respkv.server.auth.users_file import has_stored_users, write_record
 from respkv.server.commands.acl import acl_deluser
 from respkv.server.session.session import Session
-from respkv.shard.pipeline.admission import Restriction
+from respkv.shard.pipeline.batching.admission import Restriction
 from tests.support import virtual_time
 from tests.support.system_record import Shard
 from tests.support.virtual_time import on_virtual_time

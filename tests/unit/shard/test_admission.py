@@ -10,8 +10,8 @@ import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.reply import RespError
-from respkv.shard.pipeline.admission import Restriction, growth_of_runs, reduce, strictest
-from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.batching.admission import Restriction, growth_of_runs, reduce, strictest
+from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SYSTEM_OP, growth_of
 from respkv.shard.protocol.runs import BY_OP, LargePut, Ops, Puts

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import MagicMock
 
 from respkv.shard.pipeline.applier import DECODED_MAX, Applier
-from respkv.shard.pipeline.inflight import InFlightBatches
+from respkv.shard.pipeline.batching.inflight import InFlightBatches
 from respkv.shard.protocol.entry import Entry, encode_entry
 
 

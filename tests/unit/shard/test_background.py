@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from respkv.shard.pipeline.background import REST_S_MAX, WINDOW_S, Load, Throttle
+from respkv.shard.pipeline.jobs.background import REST_S_MAX, WINDOW_S, Load, Throttle
 from respkv.system.clock import Clock
 from tests.support.virtual_time import on_virtual_time
 

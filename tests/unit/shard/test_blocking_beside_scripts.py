@@ -8,8 +8,8 @@ import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.reply import RespError
-from respkv.shard.pipeline.batcher import Batcher
-from respkv.shard.pipeline.blocked import BlockedClients
+from respkv.shard.pipeline.batching.batcher import Batcher
+from respkv.shard.pipeline.blocking.blocked import BlockedClients
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.blocking import WAITING
 from respkv.shard.state.local import LocalState

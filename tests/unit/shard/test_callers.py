@@ -8,7 +8,7 @@ import pytest
 
 from respkv import errors
 from respkv.server.clients.batches import PipelineBatch
-from respkv.shard.pipeline.batcher import Batcher
+from respkv.shard.pipeline.batching.batcher import Batcher
 from respkv.shard.pipeline.callers import awaited, finish, gather, submit
 from respkv.tunables import Tunables
 from tests.support.clock import stopped_clock

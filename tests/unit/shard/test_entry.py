@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from respkv.keyspace.system import are_valid, bucket_of
 from respkv.reply import OK, RespError
-from respkv.shard.pipeline.batcher import Batcher, ClientBatch, replace_command
+from respkv.shard.pipeline.batching.batcher import Batcher, ClientBatch, replace_command
 from respkv.shard.pipeline.callers import Caller, Sink, finish
-from respkv.shard.pipeline.reads import Read
+from respkv.shard.pipeline.reading.reads import Read
 from respkv.shard.protocol.entry import (
     Origin,
     Written,

@@ -8,8 +8,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from respkv.reply import LargeBulk
-from respkv.shard.pipeline.backlog import Backlog
-from respkv.shard.pipeline.forward_server import Forwarded, Responder
+from respkv.shard.pipeline.batching.backlog import Backlog
+from respkv.shard.pipeline.forwarding.forward_server import Forwarded, Responder
 from respkv.shard.protocol.messages import (
     FAILED,
     FORWARDED,

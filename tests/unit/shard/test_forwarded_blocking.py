@@ -13,9 +13,9 @@ from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.commands.core.table import Growth
 from respkv.reply import NULL_ARRAY, RespError
-from respkv.shard.pipeline.admission import reduce
-from respkv.shard.pipeline.batcher import Batcher
-from respkv.shard.pipeline.blocked import BlockedClients
+from respkv.shard.pipeline.batching.admission import reduce
+from respkv.shard.pipeline.batching.batcher import Batcher
+from respkv.shard.pipeline.blocking.blocked import BlockedClients
 from respkv.shard.pipeline.callers import Caller
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.blocking import BLOCK_OP, WAITING, WITHDRAW_OP

@@ -8,9 +8,9 @@ import pytest
 
 import respkv.commands  # noqa: F401 - fills the table
 from respkv import errors
-from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.batching.batcher import ClientBatch
+from respkv.shard.pipeline.batching.inflight import LEADERS_MAX, Awaiting, InFlightBatches, Proposal
 from respkv.shard.pipeline.callers import Caller
-from respkv.shard.pipeline.inflight import LEADERS_MAX, Awaiting, InFlightBatches, Proposal
 from respkv.shard.protocol.entry import encode_replies
 from respkv.shard.protocol.runs import Ops
 

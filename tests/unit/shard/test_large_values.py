@@ -13,8 +13,8 @@ import pytest
 
 from respkv.raft import chunking
 from respkv.raft.journal import Journal
-from respkv.shard.pipeline.backlog import Backlog
-from respkv.shard.pipeline.pending_read import LargeReads
+from respkv.shard.pipeline.batching.backlog import Backlog
+from respkv.shard.pipeline.reading.pending_read import LargeReads
 from respkv.shard.protocol import large_values
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.errors import Damaged

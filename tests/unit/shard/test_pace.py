@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.shard.pipeline.pace import HOLD_MAX_S, TRUSTED, BatchPacer
+from respkv.shard.pipeline.leading.pace import HOLD_MAX_S, TRUSTED, BatchPacer
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ import pytest
 from respkv.commands.keys.transfer import payload_of
 from respkv.reply import OK, ByProtocol, LargeBulk, OrderedSet, PairMap, Pairs, RespError
 from respkv.reply_limit import CLIENT_BYTES_MAX, ELEMENT_BYTES, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
-from respkv.shard.pipeline.backlog import Backlog, ReplyBudget
-from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.batching.backlog import Backlog, ReplyBudget
+from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted

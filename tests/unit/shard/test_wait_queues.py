@@ -33,7 +33,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
 
 
 def run(leader: Leader, *commands: list[bytes]) -> list[Any]:
-    """Applies one entry, and records the clients that it served as `respkv.shard.pipeline.blocked` does."""
+    """Applies one entry, and records the clients that it served as `respkv.shard.pipeline.blocking.blocked` does."""
     result = leader.run(Ops(list(commands)))
     replies = leader.commit(result)
     for name, reply in result.served:

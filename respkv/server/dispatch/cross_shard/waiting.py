@@ -33,8 +33,8 @@ from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.multi_step import MultiStepCall, first_error
 from respkv.shard.cross_shard.steps import StreamStart, step_args
+from respkv.shard.pipeline.blocking.undelivered import log_undelivered
 from respkv.shard.pipeline.callers import gather
-from respkv.shard.pipeline.undelivered import log_undelivered
 from respkv.shard.protocol.blocking import PEEK_OP
 from respkv.shard.protocol.cross_shard import VALIDATE_OP
 from respkv.shard.protocol.operations import can_run

@@ -12,9 +12,9 @@ from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.messages import APPEND
 from respkv.raft.timing import NEVER
 from respkv.reply import NULL_ARRAY, OK
-from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.batching.batcher import ClientBatch
+from respkv.shard.pipeline.batching.splitting import cut
 from respkv.shard.pipeline.callers import Caller
-from respkv.shard.pipeline.splitting import cut
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, shard_unavailable
 from respkv.shard.protocol.messages import FORWARD
 from respkv.shard.protocol.migration import outdated_routing

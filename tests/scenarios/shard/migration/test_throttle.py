@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from respkv.shard.pipeline.background import Load
+from respkv.shard.pipeline.jobs.background import Load
 from tests.scenarios.shard.migration.support import MigrationSim
 from tests.sim.slot_moves import run_handover_until
 

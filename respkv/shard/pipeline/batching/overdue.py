@@ -1,0 +1,98 @@
+"""Decides who keeps waiting for a batch in flight that has timed out, which makes it overdue.
+
+A client that may have popped something does, because `-TIMEOUT` would lose that. A blocking pop gets the error instead,
+and its node keeps waiting to push the element back (`respkv.shard.pipeline.blocking.undelivered`).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from respkv import errors
+from respkv.commands.core.table import COMMANDS, find, spec_keys
+from respkv.shard.pipeline.batching.batcher import ClientBatch
+from respkv.shard.pipeline.callers import Caller
+from respkv.shard.protocol.operations import TRANSACTIONS, can_read, keys_of
+from respkv.shard.protocol.runs import command_of, without_user
+from respkv.shard.protocol.transaction import transaction_of
+from respkv.shard.state.scripts import runs_scripts
+
+POP_TIMEOUTS: Final = 15
+"""A pop waits this many times the cluster timeout for its outcome. Its node then counts as cut off."""
+OVERDUE_S_MAX: Final = 3600.0
+"""How long the outcome of an overdue batch is awaited for a caller with `on_overdue`."""
+_MOVES: Final = frozenset(("rename", "renamenx", "smove", "lmove", "blmove", "rpoplpush", "brpoplpush"))
+
+
+def time_out(batch: ClientBatch, timeout_s: float, on_unknown: Callable[[ClientBatch], None]) -> bool:
+    """Handles a batch in flight that has reached its deadline. Returns whether some callers keep waiting for it.
+
+    If so, the others get `-TIMEOUT`, after a call of `on_unknown`, and the batch gets a new deadline.
+    """
+    is_first = not batch.is_overdue
+    had_poppers, batch.poppers = batch.poppers, _separate_poppers(batch) if is_first else ()
+    if not (batch.poppers or (batch.is_tracked and (is_first or had_poppers))):
+        return False
+    batch.deadline += (POP_TIMEOUTS - 1) * timeout_s if batch.poppers else OVERDUE_S_MAX
+    on_unknown(batch)
+    batch.time_out(errors.timeout())
+    return True
+
+
+def _separate_poppers(batch: ClientBatch) -> list[Caller]:
+    """Returns the callers of this node's clients that may pop in `batch`. None of them serves another client."""
+    poppers: dict[Caller, None] = {}
+    read_keys: dict[Any, set[bytes]] = defaultdict(set)
+    trimming = {caller for caller in set(batch.callers) if _removes_what_it_reads(caller.pipeline)}
+    for position, (args, (caller, token)) in enumerate(zip(batch.commands, batch.sinks, strict=True)):
+        client = caller.client_of(token)
+        is_client = caller.on_overdue is None and not isinstance(client, str)
+        if is_client and (caller in trimming or may_pop(args, read_keys[client])):
+            batch.sinks[position] = own, _ = caller.separate(token)
+            poppers[own] = None
+            if own is not caller:
+                own.pending += 1
+                batch.callers.append(own)
+    return list(poppers)
+
+
+def _removes_what_it_reads(pipeline: Sequence[list[bytes]]) -> bool:
+    """Whether it pops with two commands, such as LRANGE and LTRIM, which may be in different batches."""
+    read_keys: set[bytes] = set()
+    for args in pipeline:
+        if (spec := find(args[0])) is None or not spec.arity_ok(len(args)):
+            continue
+        if spec.is_readonly:
+            read_keys.update(spec_keys(spec, args))
+        elif any("delete" in each.access for each in spec.key_specs) and read_keys.intersection(spec_keys(spec, args)):
+            return True
+    return False
+
+
+def may_pop(args: list[bytes], read_keys: set[bytes]) -> bool:
+    """Whether a command may remove data that its reply holds, or the reply to an earlier read of `read_keys`.
+
+    It adds the keys of a read to `read_keys`.
+    """
+    args = without_user(args)
+    words = command_of(args)[1]
+    if words[0] in TRANSACTIONS:
+        return any(may_pop(command, read_keys) for command in transaction_of(words).commands)
+    if words[0] not in COMMANDS:
+        return False
+    if can_read(args):
+        read_keys.update(keys_of(args))
+        return False
+    return runs_scripts(words) or _is_pop(words) or not read_keys.isdisjoint(keys_of(args))
+
+
+def _is_pop(words: list[bytes]) -> bool:
+    spec = COMMANDS[words[0]]
+    if spec.name == "set":
+        return b"GET" in map(bytes.upper, words[3:])
+    if spec.name == "xreadgroup":
+        return b"NOACK" in map(bytes.upper, words[4:])
+    removes = any("access" in each.access and "delete" in each.access for each in spec.key_specs)
+    return spec.name == "getset" or (removes and spec.name not in _MOVES)

@@ -1,0 +1,158 @@
+"""Lets the leader answer batches that change nothing, such as a pop from an empty list, without a log entry.
+
+Such an *unlogged* batch is a read, and follows the rules for reads. `Machine.needs_entry` says which executions need an
+entry although they write no record. Later executions do not wait for the batch. Only its replies are held, until
+
+- the leader has a lease, or is confirmed as of the execution (`respkv.raft.confirmation`),
+- the entries in flight have committed, if it has read what one of them wrote, and
+- the earlier batches of its senders are answered.
+
+If an entry is proposed meanwhile, the batch also joins that proposal. Its commit proves all three, and if it is lost,
+both are retried in their order. A confirmed batch joins the last proposal. Otherwise a lost leadership puts the batch
+back into the queue.
+
+A node that loses the response to a forwarded batch looks for the batch in the log, and sends it again if it is not
+there. That is harmless as long as no entry follows the batch. Otherwise it could be executed after a later write of its
+client, or queue a blocked client that has been served. The next entry therefore carries the replies of the unlogged
+batches whose responses may not have arrived.
+
+A response can be on its way for any length of time, so the leader keeps the replies until their node reports that it
+will not repeat the batch (`OldestInFlight`). Once `KEPT_PER_NODE_MAX` replies are kept for a node, its next batch gets
+an entry, which carries them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final, NamedTuple
+
+from respkv.raft.group import Group
+from respkv.shard.pipeline.batching.batcher import ClientBatch
+from respkv.shard.pipeline.batching.inflight import InFlightBatches
+from respkv.shard.protocol.entry import Origin
+from respkv.shard.protocol.operations import LOGGED_OPS
+from respkv.shard.protocol.runs import Ops
+
+KEPT_PER_NODE_MAX: Final = 32
+
+
+class _Condition(NamedTuple):
+    ticket: float | None  # None if the batch has confirmed the leader itself
+    after: int  # the index of the last entry that it depends on
+
+
+class UnloggedBatches:
+    """Holds the replies of one shard's unlogged batches, and its responses in read-only rounds."""
+
+    def __init__(self, group: Group, inflight: InFlightBatches) -> None:
+        self._group = group
+        self._inflight = inflight
+        self._held: dict[ClientBatch, _Condition] = {}
+        self._responses: deque[tuple[float, Callable[[bool], None]]] = deque()  # with their tickets
+
+    def __bool__(self) -> bool:
+        return bool(self._held or self._responses)
+
+    def hold(self, batches: list[ClientBatch], index: int, *, was_suspended: bool) -> None:
+        """Holds batches that have just been executed, and that depend on the entries up to `index`.
+
+        A forwarded batch confirms the leader only as of its sending. That is too early for a read-only round, which
+        needs an instant at which all its shards were held. Any round `was_suspended`.
+        """
+        group = self._group
+        for batch in batches:
+            is_given = not was_suspended and self._confirms_leader(batch)
+            self._held[batch] = _Condition(None if is_given else group.ticket, index)
+        self._inflight.unlogged += batches
+
+    def _confirms_leader(self, batch: ClientBatch) -> bool:
+        origin, confirmation = batch.origin, self._group.confirmation
+        return origin is not None and origin.is_own_term and confirmation.is_given_by(origin.node, origin.term)
+
+    def when_confirmed(self, respond: Callable[[bool], None]) -> None:
+        """Calls `respond` with True once this leader is confirmed as of now, or with False once it is deposed."""
+        self._responses.append((self._group.ticket, respond))
+
+    def reset(self) -> None:
+        """Forgets the conditions of an earlier term, whose batches may be executed again."""
+        self._held.clear()
+        while self._responses:
+            self._responses.popleft()[1](False)
+
+    def answer(self, committed: int) -> None:
+        """Delivers the replies that are safe, and asks for the confirmation of the others.
+
+        The clients of the entries up to `committed` must have their replies. Call it outside any execution, because a
+        client that gets its reply may run further commands.
+        """
+        group, held, responses = self._group, self._held, self._responses
+        confirmed = inf if group.lease_until > group.clock.now() else group.confirmed
+        while responses and responses[0][0] < confirmed:
+            responses.popleft()[1](True)
+        tickets = [ticket for ticket, _ in (*held.values(), *responses) if ticket is not None]
+        if tickets and max(tickets) >= max(confirmed, group.confirmation.asked):
+            group.confirm()
+        safe = {
+            batch
+            for batch, (ticket, index) in held.items()
+            if (ticket is None or ticket < confirmed) and index <= committed
+        }
+        if safe:
+            for batch in self._take_in_order(safe):
+                self._inflight.complete(batch, batch.replies)
+        self._join_last_proposal(confirmed)
+
+    def _join_last_proposal(self, confirmed: float) -> None:
+        """Lets the batches that wait only for the entries in flight share their outcome, which may be a timeout."""
+        unlogged, proposals = self._inflight.unlogged, self._inflight.proposals
+        while unlogged and proposals and ((ticket := self._held[unlogged[0]].ticket) is None or ticket < confirmed):
+            proposals[max(proposals)].batches.append(unlogged.pop(0))
+
+    def _take_in_order(self, safe: set[ClientBatch]) -> list[ClientBatch]:
+        """Removes and returns those of `safe` that are unanswered, and follow no other batch of their senders."""
+        inflight, held, self._held = self._inflight, self._held, {}
+        taken: list[ClientBatch] = []
+        waiting: set[Any] = set()
+        for batches in (*(proposal.batches for proposal in inflight.proposals.values()), inflight.unlogged):
+            kept = []
+            for batch in batches:
+                if batch in safe and (not waiting or waiting.isdisjoint(batch.senders)):
+                    taken.append(batch)
+                    continue
+                kept.append(batch)
+                waiting |= batch.senders
+                if batch in held:
+                    self._held[batch] = held[batch]
+            batches[:] = kept
+        return taken
+
+
+class UnloggedReplies:
+    """The replies to the forwarded batches that were answered since the last entry, and may yet be repeated."""
+
+    def __init__(self) -> None:
+        self._by_node: dict[str, list[Origin]] = {}
+
+    def may_be_unlogged(self, batch: ClientBatch) -> bool:
+        """Whether the commands of `batch` can do without an entry, and there is room to keep its replies."""
+        if batch.origin is not None and len(self._by_node.get(batch.origin.node, ())) >= KEPT_PER_NODE_MAX:
+            return False
+        return all(type(run) is Ops and LOGGED_OPS.isdisjoint([args[0] for args in run.commands]) for run in batch.runs)
+
+    def add(self, origins: list[Origin]) -> None:
+        for origin in origins:
+            self._by_node.setdefault(origin.node, []).append(origin)
+
+    def forget_before(self, node: str, request: int) -> None:
+        """Drops the replies to the batches of `node` whose numbers are below `request`."""
+        if kept := self._by_node.get(node):
+            self._by_node[node] = [origin for origin in kept if origin.request >= request]
+
+    def take_with(self, origins: list[Origin]) -> list[Origin]:
+        """Removes the replies, and returns them followed by `origins`, those of the entry that is being proposed."""
+        if not self._by_node:
+            return origins
+        by_node, self._by_node = self._by_node, {}
+        return [origin for kept in by_node.values() for origin in kept] + origins

@@ -1,0 +1,1 @@
+"""Serves the reads that cannot be answered immediately."""
