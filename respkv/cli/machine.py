@@ -39,9 +39,9 @@ from respkv.node.engines import replica_directories
 from respkv.node.identity import manifest
 from respkv.node.startup import changed_map
 from respkv.printable import printable
-from respkv.server.host.memory import usable_bytes
 from respkv.storage.opening import engine_of
 from respkv.system.cgroup import usable_cpus
+from respkv.system.memory import usable_bytes
 from respkv.tunables import Tunables
 
 SHARED_PORT_DEFAULT: Final = 6379

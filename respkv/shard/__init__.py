@@ -8,6 +8,6 @@ The leader executes commands and replicates the resulting writes, which every re
 - `handle` is the interface for the server.
 - `pipeline` moves commands to the leader and into the log.
 - `state` is the state machine.
-- `overload` shares the node's time among clients and background work.
+- `overload` measures what commands cost, and budgets the node's time.
 - `protocol` has the formats.
 """

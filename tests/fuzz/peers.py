@@ -41,13 +41,13 @@ from respkv.server.events.notify import Notifier
 from respkv.server.events.pubsub import Messaging
 from respkv.server.events.sequences import PushSequences
 from respkv.server.events.tracking import Tracker, Tracking
-from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
-from respkv.server.host.endpoints import ANNOUNCE, Endpoints
+from respkv.server.identity.endpoints import ANNOUNCE, Endpoints
 from respkv.server.limits.eviction import SHARD_FULL, Evictor
 from respkv.server.limits.pause import Pause
 from respkv.server.metrics.forwarded_times import ForwardedTimes
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.server.replicas.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
 from respkv.server.session.session import Session
 from respkv.server.session.subscriptions import CHANNEL, PATTERN
 from respkv.shard.pipeline.callers import Caller

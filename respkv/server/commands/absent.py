@@ -14,7 +14,7 @@ from respkv.commands.core.table import KeySpec, command
 from respkv.reply import OK, Reply, RespError, Verbatim
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.debugger import no_debugger
-from respkv.server.host.reported_version import ReportedVersion
+from respkv.server.identity.reported_version import ReportedVersion
 from respkv.server.routing import SlotRouter
 
 _RAFT = "respkv replicates each shard with Raft (`respkv shard replicas N` sets the number of replicas)"

@@ -21,8 +21,8 @@ from respkv.reply import OK, Reply, Simple
 from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.erasure.erasures import Erasures
-from respkv.server.host.process import NodeControl
-from respkv.server.host.replicas import LocalReplicas
+from respkv.server.process import NodeControl
+from respkv.server.replicas.local import LocalReplicas
 from respkv.server.routing import SlotRouter
 from respkv.system.clock import Clock
 

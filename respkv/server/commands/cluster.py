@@ -5,7 +5,7 @@ The command works in the cluster view and, unless `strict-standalone` is set, in
 A node is shown as the master of the slots of all shards that it currently leads, as far as this node knows. A node that
 leads none is shown as a replica of a node that leads one of its shards. No node is shown as both, because clients would
 treat it as a replica and skip it when they run DBSIZE or SCAN on all masters. Only CLUSTER SHARDS lists every replica
-of each shard. The addresses are those of the cluster view (`respkv.server.host.endpoints`). While a shard has no
+of each shard. The addresses are those of the cluster view (`respkv.server.identity.endpoints`). While a shard has no
 leader, `cluster_state` is `fail`, and the master shown is a node with a replica, on which commands wait for the
 election.
 
@@ -28,7 +28,7 @@ from respkv.server.commands.cluster_failures import failed_nodes
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.cluster_view import ViewRouter
-from respkv.server.host.endpoints import Endpoints
+from respkv.server.identity.endpoints import Endpoints
 from respkv.server.routing import SlotRouter
 
 ONLINE: Final = b"online"

@@ -10,8 +10,8 @@ from typing import Final
 from respkv import errors
 from respkv.commands.core.table import command, resolve
 from respkv.server.auth.access import Access
+from respkv.server.clients.relay import Relay
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.host.relay import Relay
 from respkv.server.routing import SlotRouter
 
 _RELAYED: Final = frozenset(("info", "slowlog|get", "cluster|nodes", "cluster|verify"))

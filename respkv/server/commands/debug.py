@@ -42,7 +42,7 @@ from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.handlers import Handler, Handlers
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
-from respkv.server.host.replicas import LocalReplicas
+from respkv.server.replicas.local import LocalReplicas
 from respkv.server.routing import SlotRouter
 from respkv.shard.pipeline.callers import fetched
 from respkv.shard.protocol.runs import sent_by

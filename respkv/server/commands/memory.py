@@ -18,11 +18,11 @@ from respkv.reply import OK, Reply, Verbatim
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.containers import declare_help
 from respkv.server.dispatch.call import Call
-from respkv.server.host.memory import process_memory
-from respkv.server.host.process import ProcessInfo
-from respkv.server.host.replicas import LocalReplicas, used_databases
+from respkv.server.process import ProcessInfo
+from respkv.server.replicas.local import LocalReplicas, used_databases
 from respkv.storage.engine import Statistics
 from respkv.system import platform
+from respkv.system.memory import process_memory
 
 _PEAK_RATIO: Final = 1.5
 _CLIENT_BYTES: Final = 200 << 10

@@ -14,7 +14,7 @@ from typing import Any
 from respkv.commands.core.table import command
 from respkv.reply import Reply
 from respkv.server.dispatch.call import Call
-from respkv.server.host.endpoints import Endpoints
+from respkv.server.identity.endpoints import Endpoints
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
 

@@ -14,8 +14,8 @@ import structlog
 from respkv.peers.link import Link
 from respkv.raft.journal import Journal
 from respkv.server.erasure.replica import Incomplete, ReplicaErasure
-from respkv.server.host.process import NodeControl
-from respkv.server.host.replicas import LocalReplicas
+from respkv.server.process import NodeControl
+from respkv.server.replicas.local import LocalReplicas
 from respkv.shard.protocol.operations import FOLD_SINCE_PROTOCOL
 from respkv.shard.replica.replica import Replica
 from respkv.storage.errors import StorageError

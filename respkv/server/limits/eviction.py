@@ -42,7 +42,6 @@ from respkv.net.schema import Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.reply import Reply
-from respkv.server.host.memory import usable_bytes
 from respkv.server.limits.data_limit import DataExceedsLimit, DataLimit, Exemption
 from respkv.server.limits.eviction_requests import Demand, EvictionRequest, Settings
 from respkv.server.limits.usage_limit import UsageLimit
@@ -55,6 +54,7 @@ from respkv.shard.replica.replica import Replica
 from respkv.storage.engine import Statistics
 from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
+from respkv.system.memory import usable_bytes
 
 SHARD_FULL: Final = 60
 ANNOUNCE_INTERVAL_S: Final = 1.0

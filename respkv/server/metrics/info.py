@@ -18,11 +18,11 @@ from functools import cache
 from typing import Any, Final
 
 from respkv.search import libraries
-from respkv.server.host.memory import process_memory, usable_bytes
-from respkv.server.host.replicas import used_databases
 from respkv.server.metrics.sources import MetricSources
+from respkv.server.replicas.local import used_databases
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 from respkv.storage.engine import Statistics
+from respkv.system.memory import process_memory, usable_bytes
 from respkv.system.platform import thread_usage
 from respkv.version import __version__
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import resource
 
-from respkv.server.host.memory import process_memory, usable_bytes
 from respkv.server.limits.eviction import NO_EVICTION
 from respkv.server.metrics.prometheus import Metrics
 from respkv.server.metrics.sources import MetricSources
+from respkv.system.memory import process_memory, usable_bytes
 
 
 def register_resource_metrics(metrics: Metrics, sources: MetricSources) -> None:

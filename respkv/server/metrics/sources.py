@@ -19,10 +19,7 @@ from respkv.server.clients.registry import ClientRegistry
 from respkv.server.erasure.erasures import Erasures
 from respkv.server.events.channels import Channels
 from respkv.server.events.tracking import Tracking
-from respkv.server.host.acks import Acks
-from respkv.server.host.process import ProcessInfo
-from respkv.server.host.replicas import LocalReplicas
-from respkv.server.host.reported_version import ReportedVersion
+from respkv.server.identity.reported_version import ReportedVersion
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.pause import Pause
 from respkv.server.limits.standby import StandbyGuard
@@ -31,6 +28,9 @@ from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.request_latency import RequestLatency
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.traffic import Traffic
+from respkv.server.process import ProcessInfo
+from respkv.server.replicas.acks import Acks
+from respkv.server.replicas.local import LocalReplicas
 from respkv.server.routing import SlotRouter
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.handle import ShardHandle

@@ -15,7 +15,7 @@ from respkv.reply import NULL_ARRAY, OK, PONG, Encoded, Push, Reply, RespError, 
 from respkv.resp.encoder import encode
 from respkv.server.auth.access import Access
 from respkv.server.commands.connection import parse_protocol, set_name
-from respkv.server.host.reported_version import ReportedVersion
+from respkv.server.identity.reported_version import ReportedVersion
 from respkv.server.sentinel.events import CHANNELS, EventSource
 from respkv.server.sentinel.records import SentinelRecords
 from respkv.server.session.session import Session

@@ -22,8 +22,8 @@ from respkv.server.clients.capacity import ClientCapacity
 from respkv.server.clients.pops import awaits_pop
 from respkv.server.clients.registry import NEEDED_FOR_FILES, ClientRegistry
 from respkv.server.clients.sockets import is_loopback_client, keep_alive
-from respkv.server.host.endpoints import Endpoints
-from respkv.server.host.reported_version import ReportedVersion
+from respkv.server.identity.endpoints import Endpoints
+from respkv.server.identity.reported_version import ReportedVersion
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.commands import SentinelClient

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from respkv.server.host import relay
+from respkv.server.clients import relay
 from tests.sim.cluster import Sim
 
 

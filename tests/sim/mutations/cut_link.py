@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from respkv.server.host.waiter_nodes import WaiterNodes
+from respkv.server.dispatch.waiter_nodes import WaiterNodes
 from tests.sim.mutations.planting import Replace, mutation
 
 

@@ -13,7 +13,7 @@ from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError, Live, load
 from respkv.reply import RespError
 from respkv.server.commands import cluster_join
-from respkv.server.host.endpoints import Endpoints
+from respkv.server.identity.endpoints import Endpoints
 from tests.support.peer_services import FakePeers
 
 VALID = ["", "10.0.0.1", "::1", "fe80::1%eth0", "my_host.example", "a" * 255]

@@ -10,7 +10,7 @@ import pytest
 
 from respkv.cluster.topology import Shard
 from respkv.net.schema import BadMessage
-from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
+from respkv.server.replicas.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support import virtual_time
 from tests.support.clock import stopped_clock

@@ -13,7 +13,7 @@ from respkv.cluster.topology import Topology
 from respkv.config import load
 from respkv.config.machine import Machine
 from respkv.server.clients.sockets import address_of
-from respkv.server.host.endpoints import Announce, Endpoints
+from respkv.server.identity.endpoints import Announce, Endpoints
 from respkv.server.session.session import Session
 from tests.support.peer_services import FakePeers
 

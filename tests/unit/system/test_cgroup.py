@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from respkv.server.host.memory import usable_bytes
 from respkv.system.cgroup import usable_cpus
+from respkv.system.memory import usable_bytes
 
 V2 = "31 23 0:27 {root} {tmp}/cg rw,nosuid - cgroup2 cgroup rw,nsdelegate\n"
 

@@ -22,8 +22,8 @@ from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.route import may_run
 from respkv.server.dispatch.order import Kind, Order
-from respkv.server.host.acks import Acks
-from respkv.server.host.syncs import Synced, Syncs
+from respkv.server.replicas.acks import Acks
+from respkv.server.replicas.syncs import Synced, Syncs
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import finish

@@ -6,8 +6,8 @@ as a waiter. Its *withdrawal* asks the leader to remove it from the wait queues.
 
 The leader keeps the wait queues in memory (`respkv.shard.state.wait_queues`). After a leader change or a broken
 connection to a peer, this node therefore registers its unserved clients again, and also if the leader has dropped them
-because this node was silent (`respkv.server.host.waiter_nodes`). Its own log, or else a leader's last reply, tells it
-which clients were served. A node without a replica registers its clients again every few seconds.
+because this node was silent (`respkv.server.dispatch.waiter_nodes`). Its own log, or else a leader's last reply, tells
+it which clients were served. A node without a replica registers its clients again every few seconds.
 
 Log entries can overtake the leader's invalidations and its responses to the client's earlier commands. While writes are
 observed, or the registration is unanswered, a reply from the log therefore waits for the leader's own report. A broken

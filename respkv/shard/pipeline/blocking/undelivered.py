@@ -4,7 +4,7 @@ The client's node pushes such an element back (`respkv.shard.pipeline.blocking.b
 duplicated, a pop or push that times out in flight is tracked until its outcome is known, and a push is repeated only if
 it was not applied. A stopping node waits for both. The event `undelivered_element` is logged if the key has changed its
 type, if an outcome cannot be found out any more, or if the node stops first. The leader logs it if the client's
-node has failed before it confirmed the reply (`respkv.server.host.waiter_nodes`).
+node has failed before it confirmed the reply (`respkv.server.dispatch.waiter_nodes`).
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from respkv.net.validity import Validity
-from respkv.server.host.memory import process_memory
 from respkv.system.clock import Clock
+from respkv.system.memory import process_memory
 
 
 class ProcessInfo:

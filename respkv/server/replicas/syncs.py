@@ -20,7 +20,7 @@ from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.raft.journal import Journal
 from respkv.raft.timing import NEVER
-from respkv.server.host.acks import POLL_S, Acks
+from respkv.server.replicas.acks import POLL_S, Acks
 from respkv.shard.handle import ShardHandle
 
 
