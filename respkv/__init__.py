@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from respkv.version import REDIS_VERSION as REDIS_VERSION
-from respkv.version import __version__ as __version__
+from respkv.constants.version import REDIS_VERSION as REDIS_VERSION
+from respkv.constants.version import __version__ as __version__
 
 TYPE_CHECKING = False  # a file in the working directory could shadow `typing`; see `respkv.__main__`
 if TYPE_CHECKING:

@@ -30,10 +30,10 @@ from urllib.parse import quote
 from respkv.admin.client import Address
 from respkv.config import ConfigError, load, options
 from respkv.config.environment import is_foreign_password
+from respkv.constants.tunables import Tunables
 from respkv.fileio.disk import make_directory
 from respkv.system import launch
 from respkv.system.clock import SYSTEM_CLOCK, Clock
-from respkv.tunables import Tunables
 
 if TYPE_CHECKING:
     import redis

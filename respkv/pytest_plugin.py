@@ -52,7 +52,7 @@ def respkv_client(respkv_server: Server) -> Iterator[redis.Redis]:
     """
     from redis import RedisError
 
-    from respkv.tunables import Tunables
+    from respkv.constants.tunables import Tunables
 
     timeout_s = Tunables.from_environment().fixture_cleanup_timeout_s
     try:

@@ -11,7 +11,7 @@ from typing import Final
 from respkv.commands.core.args import database
 from respkv.commands.core.table import Spec
 from respkv.keyspace.system import DATABASES_MAX
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 
 _NUMBER: Final = re.compile(rb"[+-]?[0-9]{1,20}")
 NAMING_DATABASES: Final = frozenset(("select", "swapdb", "move", "copy"))

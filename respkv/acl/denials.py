@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 from respkv.acl.selector import CHANNEL, COMMAND, DATABASE, KEY
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 
 GROUPING_WINDOW_S: Final = 60.0
 _ENTRIES_SEARCHED: Final = 10

@@ -7,8 +7,8 @@ from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 from respkv.admin.overview import NodeStatus
-from respkv.printable import printable
 from respkv.shard.overload.costs import CHEAP_S
+from respkv.text.printable import printable
 
 ROWS_MAX: Final = 10
 _RATES: Final = ("commands_per_s", "slow_ms_per_s")

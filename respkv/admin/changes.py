@@ -14,12 +14,12 @@ import msgspec
 
 from respkv.admin.addresses import standalone_addresses
 from respkv.admin.client import Address, Client, ClientError
+from respkv.constants.tunables import Tunables
 from respkv.control.planning.planner import Plan
 from respkv.control.status import ChangeStatus, ClusterStatus
-from respkv.errors import KnownError
-from respkv.printable import counted
+from respkv.replies.errors import KnownError
 from respkv.system.clock import SYSTEM_CLOCK, Clock
-from respkv.tunables import Tunables
+from respkv.text.printable import counted
 
 POLL_S: Final = 0.25
 COMMIT_TIMEOUT_S: Final = 20.0  # longer than a node waits for the outcome of a request

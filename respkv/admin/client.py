@@ -17,7 +17,6 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 import hiredis
 
-from respkv.address import HostPort, connect_host
 from respkv.admin.client_name import CLIENT_NAME
 from respkv.admin.tls import (
     NODE_OPTIONS,
@@ -29,6 +28,7 @@ from respkv.admin.tls import (
     explain_rejection,
 )
 from respkv.config import Config, ConfigError
+from respkv.text.address import HostPort, connect_host
 
 READ_BYTES: Final = 1 << 16
 _CONNECT_S: Final = 5.0

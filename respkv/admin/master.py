@@ -23,7 +23,7 @@ from respkv.admin.client import Address, Client, ClientError, as_dict, is_transi
 from respkv.admin.concurrency import QUERIES_IN_FLIGHT
 from respkv.admin.probe import ANSWER_S, first_answering
 from respkv.admin.sentinels import NO_MASTER, NO_OPTIONS, SentinelOptions, Sentinels, is_sentinel
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 
 _FIXED_TIMEOUT_S: Final = 60.0  # there is no other server to turn to
 _CHAIN_MAX: Final = 8  # replicas of replicas; a longer chain is a cycle

@@ -14,8 +14,8 @@ import msgspec
 from respkv.admin.busiest import busiest
 from respkv.admin.overview import NodeStatus, Watcher, node_order
 from respkv.admin.summary import NodeSummary, summarize
-from respkv.histogram import REQUEST_KINDS, percentiles
-from respkv.printable import printable
+from respkv.reporting.histogram import REQUEST_KINDS, percentiles
+from respkv.text.printable import printable
 
 SLOWLOG_ENTRIES: Final = 10
 CROSS_SHARD_COUNTERS: Final = ("commands", "rounds", "aborts", "lock_waits")

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 from respkv.admin.client import Address, Client, ClientError, as_dict, error_code
 from respkv.admin.concurrency import QUERIES_IN_FLIGHT
 from respkv.admin.probe import ANSWER_S
-from respkv.errors import is_unknown_command
-from respkv.printable import printable
+from respkv.replies.errors import is_unknown_command
+from respkv.text.printable import printable
 
 SENTINEL_AUTH_VARIABLE: Final = "RESPKVCLI_SENTINEL_AUTH"
 LOGIN_REMEDY: Final = f"a Sentinel with a login of its own needs {SENTINEL_AUTH_VARIABLE}, and perhaps --sentinel-user"

@@ -14,13 +14,13 @@ import os
 import sys
 from collections.abc import Sequence
 
-from respkv import suggestions
 from respkv.admin.tls import move_to_environment
 from respkv.cli import credentials, server
 from respkv.cli.flags import VERSION_LINE, plain_flags
 from respkv.cli.output import print_error, refuse
 from respkv.config import ConfigError
 from respkv.config.redis_flags import redis_flags
+from respkv.reporting import suggestions
 from respkv.system import stdio
 
 

@@ -8,7 +8,6 @@ from pathlib import Path
 from threading import Event, Thread
 from typing import Final
 
-from respkv import log, suggestions
 from respkv.admin.backup.archiver import Archiver
 from respkv.admin.backup.destination import Destination, DestinationError
 from respkv.admin.backup.objects import ArchiveError
@@ -21,8 +20,9 @@ from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error, say
 from respkv.cli.servers import address_of
 from respkv.config import ConfigError, parsing
-from respkv.printable import counted
+from respkv.reporting import log, suggestions
 from respkv.system import signals
+from respkv.text.printable import counted
 
 _FORGET_TIMEOUT_S: Final = 30.0
 

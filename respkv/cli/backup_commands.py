@@ -9,10 +9,10 @@ from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
 
-from respkv import suggestions
 from respkv.cli.connection import DEFAULT_URL, LIST_HELP, NO_SENTINEL, NO_TLS, SentinelFlags, TlsFlags, Url
 from respkv.cli.credentials import AUTH_VARIABLE
 from respkv.cli.output import refuse, resolve_path_argument
+from respkv.reporting import suggestions
 
 RUN = """Backs up a cluster continuously, until SIGTERM or Ctrl-C.
 

@@ -16,8 +16,8 @@ from respkv.admin.backup.times import format_duration, format_time, format_with_
 from respkv.cli.backup import destination_of
 from respkv.cli.output import print_error, say
 from respkv.cli.status import human_bytes
-from respkv.printable import counted
 from respkv.system.clock import SYSTEM_CLOCK
+from respkv.text.printable import counted
 
 _FLUSHES_SHOWN: Final = 20
 

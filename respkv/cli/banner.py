@@ -5,11 +5,11 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-from respkv import suggestions
-from respkv.address import HostPort, connect_host
 from respkv.cli.credentials import AUTH_VARIABLE
 from respkv.cli.output import suggest_node, tls_files
 from respkv.config import Config
+from respkv.reporting import suggestions
+from respkv.text.address import HostPort, connect_host
 
 
 def for_cluster(configs: Sequence[Config], shards: int) -> str:

@@ -21,7 +21,7 @@ from respkv.config.load import CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET
 from respkv.control.planning.planner import Plan
 from respkv.control.planning.shard_planner import ADD_TITLE
 from respkv.control.status import ChangeStatus, ClusterStatus
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 GIVE_UP_S: Final = 30.0  # how long to retry while no member gives an answer
 LINE_INTERVAL_S: Final = 2.0

@@ -15,10 +15,10 @@ from respkv.node import small_files
 from respkv.node.engines import describe_mixed_engines, replica_directories
 from respkv.node.identity import manifest
 from respkv.node.recovery.start import refuse_unusable
-from respkv.printable import counted, printable
 from respkv.raft import journal_reader
 from respkv.storage import opening
 from respkv.storage.errors import Damaged, EngineUnavailable, Locked, NewerFormat
+from respkv.text.printable import counted, printable
 
 
 def run(directory: Path) -> int:

@@ -45,9 +45,9 @@ from respkv.cluster.map import ClusterMap
 from respkv.config import Cluster, ClusterNode, Config, ConfigError, load, options
 from respkv.config.machine import FILE as MACHINE_FILE
 from respkv.config.toml import decoded
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.node.engines import require_installed
-from respkv.printable import printable
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.text.printable import printable
 
 NODES_DEFAULT: Final = 3
 _TLS_PORTS: Final = (options()["tls-port"], options()["tls-cluster-port"])

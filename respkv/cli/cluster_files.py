@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from respkv.address import is_loopback
 from respkv.cli.output import print_error
 from respkv.cli.ownership import acting_as_owner
 from respkv.config import Config, ConfigError, parsing
 from respkv.config.values import HOST
 from respkv.fileio.disk import make_directory, replace_file
 from respkv.node import layout, redis_files
-from respkv.suggestions import suggest
+from respkv.reporting.suggestions import suggest
+from respkv.text.address import is_loopback
 
 REPLICAS_DEFAULT: Final = 3
 PORT_DEFAULT: Final = 7001

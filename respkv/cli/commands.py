@@ -14,7 +14,6 @@ from cyclopts import App, CycloptsError, Group, Parameter
 from cyclopts.exceptions import UnknownCommandError, UnknownOptionError, UnusedCliTokensError
 from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, NameRenderer
 
-from respkv.address import HostPort
 from respkv.admin.client import ClientError
 from respkv.admin.tls import move_to_environment
 from respkv.cli import backup_commands, change_commands, node_commands, transfer_commands
@@ -30,6 +29,7 @@ from respkv.config.redis_directives import redis_only
 from respkv.config.tree import ENGINES
 from respkv.config.typed import password_option, shown_name
 from respkv.config.values import Choice
+from respkv.text.address import HostPort
 
 ABOUT = """A sharded, replicated, durable and linearizable server for the Redis protocol.
 
@@ -429,7 +429,7 @@ def _cluster(
 ) -> int:
     from respkv.cli import cluster
     from respkv.cli.cluster_files import ClusterFlags
-    from respkv.tunables import Tunables
+    from respkv.constants.tunables import Tunables
 
     tls.export()
     wanted = ClusterFlags(

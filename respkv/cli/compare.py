@@ -15,7 +15,7 @@ from respkv.admin.transfer.source import is_cluster, slot_owners
 from respkv.cli.output import failed, print_error, progress, warn
 from respkv.cli.transfer import check_login, source_addresses, target_address
 from respkv.cli.urls import split_list
-from respkv.printable import counted, printable
+from respkv.text.printable import counted, printable
 
 _DIFFERENCES_SHOWN: Final = 100
 

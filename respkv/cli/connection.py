@@ -8,7 +8,6 @@ from typing import Annotated, Final
 
 from cyclopts import Group, Parameter
 
-from respkv import suggestions
 from respkv.admin.client import uses_tls
 from respkv.admin.sentinels import SENTINEL_AUTH_VARIABLE, SentinelOptions
 from respkv.admin.tls import FLAGS, VARIABLE_PREFIX, TlsOptions, move_to_environment
@@ -16,6 +15,7 @@ from respkv.cli import servers
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, with_password
 from respkv.config import ConfigError
 from respkv.config.secret_file import password_from_environment
+from respkv.reporting import suggestions
 
 DEFAULT_URL: Final = servers.DEFAULT_URL
 URL_FROM_ENVIRONMENT: Final = Parameter(env_var=suggestions.URL_VARIABLE, show_env_var=False)

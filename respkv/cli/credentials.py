@@ -18,7 +18,7 @@ from urllib.parse import quote
 from respkv.config import options
 from respkv.config.secret_file import password_from_environment
 from respkv.config.typed import unquote
-from respkv.errors import KnownError
+from respkv.replies.errors import KnownError
 from respkv.system import platform
 
 # Outside the RESPKV_ prefix, which holds the options of a node.

@@ -14,8 +14,8 @@ from respkv.admin.transfer.export.output import creating
 from respkv.cli.output import failed, print_error, progress, warn
 from respkv.cli.servers import address_of
 from respkv.config import ConfigError
-from respkv.printable import counted, printable
 from respkv.system import signals
+from respkv.text.printable import counted, printable
 
 _NICE: Final = 5  # an export yields the CPU to nodes on the same machine
 _USERS_OMITTED: Final = "the backup does not include ACL users; --users includes them"

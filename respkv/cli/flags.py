@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import Final
 
-from respkv.version import __version__
+from respkv.constants.version import __version__
 
 VERSION_LINE: Final = f"respkv {__version__}"
 

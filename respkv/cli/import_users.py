@@ -10,8 +10,8 @@ from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.pipeline import lacks_password
 from respkv.admin.transfer.users import UserPlan, listed, other_users
 from respkv.cli.output import print_error, warn
-from respkv.errors import is_unknown_command
-from respkv.printable import counted
+from respkv.replies.errors import is_unknown_command
+from respkv.text.printable import counted
 
 
 def copy_users(plan: UserPlan, target: Address) -> None:

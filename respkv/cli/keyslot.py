@@ -9,7 +9,7 @@ from respkv.admin.client import Client, ClientError, as_dict, parse_info
 from respkv.cli.servers import address_of
 from respkv.control.status_info import from_info
 from respkv.keyspace.hash_slot import slot_of
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 
 def run(key: str, url: str | None) -> int:

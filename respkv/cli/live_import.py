@@ -17,8 +17,8 @@ from respkv.admin.transfer.live.replication import Replication
 from respkv.admin.transfer.source import CannotContinue, check_masters
 from respkv.admin.transfer.target.tally import Tally, describe_skipped
 from respkv.cli.status import human_bytes
-from respkv.printable import counted, printable
 from respkv.system import signals
+from respkv.text.printable import counted, printable
 
 _IDLE_S: Final = 0.02
 _REPORT_INTERVAL_S: Final = 5.0

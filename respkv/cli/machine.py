@@ -20,7 +20,6 @@ from typing import Any, Final
 
 import tomlkit
 
-from respkv.address import HostPort
 from respkv.admin.client import Address
 from respkv.cli import cluster_files, saved_access
 from respkv.cli.cluster_files import HOST_DEFAULT, PORT_DEFAULT, REPLICAS_DEFAULT, ClusterFlags, within
@@ -32,17 +31,18 @@ from respkv.config import Config, ConfigError, load, options
 from respkv.config.guessable import NEW_SECRET_NEEDED, has_guessable_secret
 from respkv.config.machine import FILE, PROCESSES_MAX, Machine, check_ports, process_environment
 from respkv.config.tree import SHARDS_MAX
+from respkv.constants.tunables import Tunables
 from respkv.fileio.disk import make_directory
 from respkv.net.shared_port import check_supported
 from respkv.node import layout
 from respkv.node.engines import replica_directories
 from respkv.node.identity import manifest
 from respkv.node.startup import changed_map
-from respkv.printable import printable
 from respkv.storage.opening import engine_of
 from respkv.system.cgroup import usable_cpus
 from respkv.system.memory import usable_bytes
-from respkv.tunables import Tunables
+from respkv.text.address import HostPort
+from respkv.text.printable import printable
 
 SHARED_PORT_DEFAULT: Final = 6379
 AUTO: Final = "auto"

@@ -15,16 +15,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from respkv.address import HostPort
 from respkv.admin.client import Address
 from respkv.cli import banner
 from respkv.cli.process import running_pid
 from respkv.cli.supervisor import Process, Supervisor, is_port_in_use, last_line, print_block, say
 from respkv.config import Config
+from respkv.constants.tunables import Tunables
 from respkv.node.identity.manifest import WRONG_DIRECTORY
 from respkv.system import platform
 from respkv.system.clock import SYSTEM_CLOCK, Clock
-from respkv.tunables import Tunables
+from respkv.text.address import HostPort
 
 BACKOFF_MIN_S: Final = 0.5
 BACKOFF_MAX_S: Final = 30.0

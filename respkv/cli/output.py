@@ -11,14 +11,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from respkv import suggestions
-from respkv.address import HostPort
 from respkv.cli.credentials import with_login_hint
 from respkv.config import Config, ConfigError, parsing
 from respkv.config.typed import resolve_path
 from respkv.config.values import directory
-from respkv.errors import KnownError
-from respkv.printable import printable
+from respkv.replies.errors import KnownError
+from respkv.reporting import suggestions
+from respkv.text.address import HostPort
+from respkv.text.printable import printable
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderResult

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from respkv.config import ConfigError
-from respkv.suggestions import suggest
+from respkv.reporting.suggestions import suggest
 from respkv.system import platform
 
 PID_FILE: Final = "respkv.pid"

@@ -16,7 +16,6 @@ from typing import Annotated
 
 import msgspec
 
-from respkv import log
 from respkv.admin.tls import TlsOptions
 from respkv.cli.output import ask, print_error, say
 from respkv.cli.ownership import acting_as_owner
@@ -32,9 +31,10 @@ from respkv.node.recovery import report, rewrite
 from respkv.node.recovery.plan import RecoveryPlan, make_plan
 from respkv.node.recovery.rewrite import Pending
 from respkv.node.recovery.survey import Contents, Survivor, read_contents, survey
-from respkv.printable import counted
 from respkv.raft.journal_files import JournalInUse
+from respkv.reporting import log
 from respkv.storage.errors import StorageError
+from respkv.text.printable import counted
 
 _Summaries = Annotated[list[Survivor], msgspec.Meta(min_length=1)]
 

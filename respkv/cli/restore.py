@@ -37,11 +37,11 @@ from respkv.cli.output import failed, print_error, progress, say, warn
 from respkv.cli.status import human_bytes
 from respkv.cli.transfer import Import, register_server_commands, reporting_incomplete, target_address
 from respkv.config import ConfigError, parsing
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import DATABASES_MAX
-from respkv.printable import counted, printable
 from respkv.system import signals
 from respkv.system.clock import SYSTEM_CLOCK
-from respkv.tunables import Tunables
+from respkv.text.printable import counted, printable
 
 FAILURES: Final = (ArchiveError, ClientError, DestinationError, FileError)
 

@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Final
 
-from respkv import suggestions
 from respkv.cli.credentials import hide_from_process_list
 from respkv.cli.output import resolve_path_argument, suggest_node
 from respkv.config import ConfigError, load, options
 from respkv.config.environment import CONFIG_VARIABLE
+from respkv.reporting import suggestions
 
 EXTRA_FLAGS: Final = ("--config", "--cluster-nodes")
 
@@ -45,9 +45,9 @@ def run(
     gc.disable()  # objects created by imports are permanent, so the collector need not scan them
     _import_without("structlog", "rich")
     _import_without("pysyncobj", "cryptography")
-    from respkv import log
     from respkv.net import shared_port
     from respkv.node import engines, node
+    from respkv.reporting import log
     from respkv.scripting import has_lua, missing_lua_warning
     from respkv.server import preflight
 

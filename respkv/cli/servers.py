@@ -10,7 +10,6 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from respkv import suggestions
 from respkv.admin.client import Address, uses_tls
 from respkv.admin.probe import first_answering
 from respkv.admin.tls import VARIABLE_PREFIX, TlsOptionError, TlsOptions
@@ -18,6 +17,7 @@ from respkv.cli.credentials import with_password
 from respkv.cli.output import print_error, resolve_path_argument
 from respkv.cli.urls import split_database, split_list
 from respkv.config import ConfigError, parsing
+from respkv.reporting import suggestions
 
 DEFAULT_URL: Final = "redis://127.0.0.1:6379"
 TlsValues = Mapping[str, str | None]

@@ -10,7 +10,7 @@ from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error, say
 from respkv.cli.servers import address_of
 from respkv.config import ConfigError
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 TIMEOUT_S: Final = 30.0
 

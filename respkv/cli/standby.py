@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 from itertools import cycle
 
-from respkv import log
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import Archive
 from respkv.admin.backup.target import check_empty, check_standby
@@ -23,6 +22,7 @@ from respkv.cli.backup import destination_of
 from respkv.cli.restore import FAILURES, Request, failed_with_periods
 from respkv.cli.transfer import target_address
 from respkv.config import ConfigError
+from respkv.reporting import log
 from respkv.server.metrics.prometheus import Metrics, serve
 from respkv.system import signals
 

@@ -38,13 +38,13 @@ from respkv.cluster.map import ClusterMap
 from respkv.config import Cluster, Config, ConfigError, options
 from respkv.config.environment import CONFIG_VARIABLE, variables
 from respkv.config.tree import ENVIRONMENT_PREFIX
+from respkv.constants.tunables import Tunables
 from respkv.control.status import ClusterStatus
-from respkv.log import FILE_MODE
 from respkv.node.startup import changed_map
-from respkv.printable import counted, printable
+from respkv.reporting.log import FILE_MODE
 from respkv.system import launch, signals
 from respkv.system.clock import SYSTEM_CLOCK, Clock
-from respkv.tunables import Tunables
+from respkv.text.printable import counted, printable
 
 POLL_S: Final = 0.5
 READY_WARNING_S: Final = 15.0

@@ -50,10 +50,10 @@ from respkv.cli.output import failed, print_error, progress, warn
 from respkv.cli.servers import address_of
 from respkv.cli.urls import split_database, split_list
 from respkv.config import ConfigError, parsing
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.fileio.disk import naming
-from respkv.printable import counted
 from respkv.system import signals
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.text.printable import counted
 
 
 @dataclass(frozen=True)

@@ -98,7 +98,7 @@ def import_(
     sentinel: SentinelFlags = NO_SENTINEL,
 ) -> int:
     from respkv.cli import transfer
-    from respkv.tunables import Tunables
+    from respkv.constants.tunables import Tunables
 
     source_url, urls = source_tls.urls(source if transfer.is_address(source) else "", url, tls)
     source, url = source_url or source, tls.select(url, split_list(urls))

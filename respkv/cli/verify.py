@@ -14,7 +14,7 @@ from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error, progress, say
 from respkv.cli.servers import address_of
 from respkv.cluster.comparison import ComparisonStatus
-from respkv.errors import KnownError
+from respkv.replies.errors import KnownError
 
 MISMATCH: Final = 1
 INCOMPLETE: Final = 3

@@ -26,9 +26,9 @@ from typing import Final
 import structlog
 
 from respkv.cluster.map import ClusterMap
+from respkv.constants.tunables import Tunables
 from respkv.system.clock import Clock
 from respkv.system.pending_jump import PendingJump
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 

@@ -20,10 +20,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from respkv.address import HostPort
 from respkv.cluster import ring
 from respkv.config import Config
 from respkv.keyspace.hash_slot import SLOTS
+from respkv.text.address import HostPort
 
 SHARD_IDS: Final = 1 << 16  # a journal record stores the shard's number in two bytes
 

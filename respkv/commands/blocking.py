@@ -17,7 +17,7 @@ from respkv.commands.core.table import KeySpec, command
 from respkv.commands.waiting import seconds
 from respkv.commands.zsets import sorted_sets
 from respkv.keyspace.db import Db
-from respkv.reply import NULL_ARRAY, Reply
+from respkv.replies.reply import NULL_ARRAY, Reply
 
 _MOVE_KEYS: Final = (KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("RW", "insert")))
 _TIMEOUT_HISTORY: Final = ("6.0.0 Accepts a fractional timeout",)

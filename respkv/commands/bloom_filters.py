@@ -7,7 +7,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from respkv import errors
 from respkv.commands.core.args import double, integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import NAMED_MEMBERS, ONE_MEMBER, Members
@@ -16,7 +15,8 @@ from respkv.keyspace.bloom import HEADER_CURSOR, FilterError, Header, MalformedF
 from respkv.keyspace.collections.bloom_filters import BloomValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import read_together
-from respkv.reply import OK, ByProtocol, Reply, RespError, Simple
+from respkv.replies import errors
+from respkv.replies.reply import OK, ByProtocol, Reply, RespError, Simple
 
 _ERROR_RATE, _CAPACITY, _EXPANSION = 0.01, 100, 2  # the defaults
 _CAPACITY_MAX: Final = 1 << 30

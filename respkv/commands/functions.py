@@ -8,14 +8,14 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from respkv import errors
 from respkv.commands.core import fanout
 from respkv.commands.core.args import integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.glob import matcher
 from respkv.commands.core.table import KeySpec, command, counted_keys, run_subcommand
 from respkv.keyspace.db import Db
-from respkv.reply import OK, OrderedSet, Reply, Simple
+from respkv.replies import errors
+from respkv.replies.reply import OK, OrderedSet, Reply, Simple
 from respkv.scripting.header import FLAGS
 
 _FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"

@@ -7,7 +7,6 @@ from functools import partial
 from itertools import repeat
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace import hyperloglog
@@ -16,7 +15,8 @@ from respkv.keyspace.events import STRING
 from respkv.keyspace.hyperloglog import BYTES_MAX, DENSE_BYTES, EMPTY, HEADER_BYTES, Corrupted, Dense, Sparse
 from respkv.keyspace.suspension import checked
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.reply import OK, Reply, Simple
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply, Simple
 
 _PARTS_MAX: Final = 256  # updating more registers than this in place is slower than rewriting the value
 

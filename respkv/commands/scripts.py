@@ -7,13 +7,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core import fanout
 from respkv.commands.core.args import integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command, counted_keys, run_subcommand
 from respkv.keyspace.db import Db
-from respkv.reply import OK, Reply
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply
 
 _FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"
 _KEYS: Final = (counted_keys(2, "RW access update"),)

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from respkv import errors
 from respkv.commands.core.args import double, pop_count
 from respkv.commands.core.table import resolve, spec_keys
 from respkv.commands.streams.stream_groups import claimable, claimable_at_ms, find_group, note_poll
@@ -22,7 +21,8 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.streams import Group, StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.values import LIST, SORTED_SET, STREAM
-from respkv.reply import PairMap, RespError
+from respkv.replies import errors
+from respkv.replies.reply import PairMap, RespError
 
 UNLIMITED: Final = 1 << 63
 _CLAIMABLE_COUNTED_MAX: Final = 100  # each one is a lookup; claiming them causes the next count

@@ -15,7 +15,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from respkv.address import IPV6_LOOPBACK, connect_host, is_loopback
 from respkv.config import redis_directives, secret_file
 from respkv.config.cumulative import CUMULATIVE, combine
 from respkv.config.environment import unread_passwords, variables
@@ -37,6 +36,7 @@ from respkv.config.values import (
     path,
     shown,
 )
+from respkv.text.address import IPV6_LOOPBACK, connect_host, is_loopback
 
 CLUSTER_PORT_OFFSET: Final = 1_000
 PEER_PORT_OFFSET: Final = 10_000

@@ -12,12 +12,12 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from respkv.address import HostPort
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.config.errors import ConfigError, parsing
 from respkv.config.load import load
 from respkv.config.toml import parse_toml
 from respkv.config.tree import Config, options
+from respkv.text.address import HostPort
 
 FILE: Final = "machine.toml"
 PROCESSES_MAX: Final = 100

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from respkv.config.errors import ConfigError, parsing
 from respkv.config.textfile import TRAILING_COMMENT, invisible_character, is_comment, to_utf8
-from respkv.quoting import UnbalancedQuotesError, split_words, without_quoted
+from respkv.text.quoting import UnbalancedQuotesError, split_words, without_quoted
 
 _TOML_LINE: Final = re.compile(rb"\[|[\w.\"'-]+\s*=")
 _PLAIN_WORD: Final = re.compile(rb"[\w./:%-]+")

@@ -10,7 +10,7 @@ from typing import Final
 from respkv.config.errors import ConfigError, parsing
 from respkv.config.redis_directives import MULTI_WORD, joined, redis_only
 from respkv.config.typed import shown_name
-from respkv.quoting import UnbalancedQuotesError, split_words
+from respkv.text.quoting import UnbalancedQuotesError, split_words
 
 _SEPARATORS: Final = {"user": "\n", "rename-command": "\n", "include": "\n", "client-output-buffer-limit": " "}
 """The flags whose repeated values are joined, each with its separator. For any other flag, the last value wins."""

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from respkv.version import REDIS_VERSION_PATTERN
+from respkv.constants.version import REDIS_VERSION_PATTERN
 
 Parser = Callable[[Any], Any]
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from respkv.keyspace.system import NONE, SystemRecord
-from respkv.reply import Reply, RespError
+from respkv.replies.reply import Reply, RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.operations import system_op
 

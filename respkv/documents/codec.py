@@ -16,9 +16,9 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from respkv import errors
 from respkv.documents import pieces
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 Printer: TypeAlias = Callable[[Json], bytes]

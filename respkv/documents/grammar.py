@@ -14,9 +14,9 @@ from typing import Any, Final
 import msgspec
 from lark import Lark, Token, Transformer, UnexpectedInput, v_args
 
-from respkv import errors
 from respkv.documents.filters import Comparison, Condition, Constant, Exists, Filter, Junction, Not, Operand, Reference
 from respkv.documents.selectors import NAME, Descent, Selector, Slice, Steps, Wildcard
+from respkv.replies import errors
 
 NESTING_MAX: Final = 16
 """The number of brackets and parentheses that may enclose each other."""

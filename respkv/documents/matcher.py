@@ -19,8 +19,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from respkv import errors
 from respkv.documents.pattern_syntax import unsupported
+from respkv.replies import errors
 
 SEARCH_US_MAX: Final = 100_000
 """The limit on the CPU time to compile a pattern and search one text."""

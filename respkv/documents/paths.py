@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
-from respkv import errors
 from respkv.documents.codec import Json
 from respkv.documents.selectors import (
     NAME,
@@ -23,6 +22,7 @@ from respkv.documents.selectors import (
     static_steps,
     static_values,
 )
+from respkv.replies import errors
 
 __all__ = ["Location", "Match", "Path", "compile_path"]
 

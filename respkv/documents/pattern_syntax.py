@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final
 
-from respkv import errors
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 
 _ESCAPE: Final = r"\\[xuUpPN]\{[^{}]*\}|\\b\{(?:start|end)(?:-half)?\}|\\."
 _TOKEN: Final = re.compile(

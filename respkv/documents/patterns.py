@@ -14,9 +14,9 @@ from functools import lru_cache
 from time import thread_time_ns
 from typing import Any, Final
 
-from respkv import errors
 from respkv.documents import matcher
 from respkv.documents.pattern_syntax import SET_FLAGS, translate
+from respkv.replies import errors
 
 PATTERN_LENGTH_MAX: Final = 1024
 _EXPANDED_LENGTH_MAX: Final = 2000

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from itertools import chain, count, islice, repeat
 from typing import Any, Final, Protocol, TypeAlias
 
-from respkv import errors
 from respkv.documents.codec import Json
+from respkv.replies import errors
 
 Location: TypeAlias = tuple[str | int, ...]
 JsonNode: TypeAlias = tuple[Any, Any, Any]

@@ -16,9 +16,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from respkv.errors import KnownError
 from respkv.keyspace.hyperloglog import murmur64
 from respkv.keyspace.suspension import Check
+from respkv.replies.errors import KnownError
 
 BITMAP_BYTES_MAX: Final = 512 << 20
 """The largest bitmap that DUMP can return."""

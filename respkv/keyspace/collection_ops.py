@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from respkv import errors
 from respkv.keyspace.collections import timers
 from respkv.keyspace.collections.data_types import VALUES
 from respkv.keyspace.collections.document_pages import Document
@@ -21,7 +20,8 @@ from respkv.keyspace.suspension import CHUNK_ITEMS, Suspender, checked
 from respkv.keyspace.values import HASH, STRING, TREE_FLAG
 from respkv.keyspace.view import NO_EXPIRY
 from respkv.keyspace.write_txn import WriteTxn
-from respkv.reply_limit import size_of
+from respkv.replies import errors
+from respkv.replies.reply_limit import size_of
 from respkv.storage.batch import State, is_expiry
 from respkv.storage.engine import Writer
 from respkv.storage.record import Record, make_record

@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, cast
 
-from respkv import errors
 from respkv.keyspace.collection_ops import CollectionOps
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.collections.encodings import Encodings
@@ -37,6 +36,7 @@ from respkv.keyspace.system import page_key, prefix_of
 from respkv.keyspace.usage import Usage
 from respkv.keyspace.values import STRING
 from respkv.keyspace.view import NO_EXPIRY
+from respkv.replies import errors
 from respkv.storage.batch import Batch, Patch, is_expiry
 from respkv.storage.delta import EXPIRY_MAX
 from respkv.storage.engine import Reader, Writer

@@ -18,9 +18,9 @@ from respkv.keyspace.system import (
     script_key,
     timed_key,
 )
-from respkv.printable import printable
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
+from respkv.text.printable import printable
 
 _NAME_BYTES_MAX: Final = 200
 _REMOVABLE: Final = {

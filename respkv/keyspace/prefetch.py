@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 
 from respkv.keyspace.suspension import SLICE_S
 from respkv.keyspace.values import ColdRead, ReadNeedsLog, UnknownType, raise_cold_read
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged, StorageError
 from respkv.storage.fetching import Fetch, Fetcher

@@ -35,9 +35,9 @@ from binascii import crc_hqx
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, TypedDict
 
-from respkv import errors
 from respkv.keyspace.hash_slot import OPEN, SLOTS, slot_of
 from respkv.keyspace.values import KEY_BYTES_MAX
+from respkv.replies import errors
 
 TYPE: Final = 254
 RECORDS_BUCKET: Final = SLOTS

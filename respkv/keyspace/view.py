@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from respkv import errors
 from respkv.keyspace.ahead import AheadView, with_expiry
 from respkv.keyspace.changes import Changes
 from respkv.keyspace.idle import IdleTimes
@@ -27,8 +26,9 @@ from respkv.keyspace.system import (
 )
 from respkv.keyspace.usage import Frequency, Recency, Usage
 from respkv.keyspace.values import STRING, TREE_FLAG, ReadNeedsLog
-from respkv.reply import RespError
-from respkv.reply_limit import Meter, too_large
+from respkv.replies import errors
+from respkv.replies.reply import RespError
+from respkv.replies.reply_limit import Meter, too_large
 from respkv.storage.batch import Batch, Patch, is_expiry
 from respkv.storage.delta import with_pieces
 from respkv.storage.engine import KeyReader, Measure, Reader

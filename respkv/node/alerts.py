@@ -8,9 +8,9 @@ from typing import Final
 import structlog
 
 from respkv.cluster.topology import Topology
+from respkv.constants.tunables import Tunables
 from respkv.peers.link_failures import LinkFailure
 from respkv.raft.group import Group
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 

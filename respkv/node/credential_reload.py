@@ -21,8 +21,8 @@ from respkv.config import Config, ConfigError
 from respkv.config.advice import secret_warnings
 from respkv.config.live import Live
 from respkv.config.secret_file import OPTION, read_secrets
-from respkv.log import audit_log
 from respkv.net import tls
+from respkv.reporting.log import audit_log
 from respkv.system.thread_call import ThreadCall
 from respkv.system.threads import Worker
 

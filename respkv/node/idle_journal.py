@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.journal import Journal
 from respkv.raft.journal_resizer import Submit
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
 
 class IdleJournal:

@@ -10,18 +10,18 @@ from typing import Final
 import msgspec
 import structlog
 
-from respkv.address import is_loopback
 from respkv.admin.client import Address, Client, ClientError, is_transient
 from respkv.admin.tls import TlsOptionError
 from respkv.cluster.join import JoinRequest, sign_request, sign_response
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.topology import Node
 from respkv.config import Config, ConfigError
-from respkv.errors import is_unknown_command
 from respkv.net.listener import listen
 from respkv.net.schema import PROTOCOL_REVISION
+from respkv.replies.errors import is_unknown_command
 from respkv.shard.replica.errors import StartError
 from respkv.system.clock import Clock
+from respkv.text.address import is_loopback
 
 log = structlog.get_logger()
 

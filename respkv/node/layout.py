@@ -18,8 +18,8 @@ from respkv.config import Config, machine
 from respkv.node import redis_files
 from respkv.node.identity import stamps
 from respkv.node.identity.manifest import WrongDirectory
+from respkv.reporting.suggestions import suggest
 from respkv.storage import opening
-from respkv.suggestions import suggest
 
 log = structlog.get_logger()
 

@@ -16,7 +16,6 @@ from typing import Final
 
 import structlog
 
-from respkv.address import connect_host
 from respkv.config import ConfigError
 from respkv.config.live import Live
 from respkv.net import handshakes, shared_port
@@ -24,6 +23,7 @@ from respkv.net.handshakes import HandshakeListener
 from respkv.net.listener import listen, listen_unix, serve
 from respkv.net.pending import PendingConnections
 from respkv.net.tls_steps import StepQueue
+from respkv.text.address import connect_host
 
 log = structlog.get_logger()
 

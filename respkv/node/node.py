@@ -29,9 +29,8 @@ from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError
 from respkv.config.guessable import FOUNDING_REFUSED
 from respkv.config.live import Live
+from respkv.constants.tunables import Tunables
 from respkv.fileio.disk import is_out_of_space
-from respkv.histogram import Histogram
-from respkv.log import set_level
 from respkv.net import tls
 from respkv.node import deletion, engines, journal_sync, peer_tls, redis_files, standalone, startup
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, DataDirectory, Environment, NodeCore
@@ -51,6 +50,8 @@ from respkv.peers.service import TICK_S
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.segment import JournalCorrupt
+from respkv.reporting.histogram import Histogram
+from respkv.reporting.log import set_level
 from respkv.server.limits.fd_budget import FdReserveDisk
 from respkv.server.limits.maxclients import ConnectionLimit
 from respkv.shard.protocol.entry import FORMAT
@@ -61,7 +62,6 @@ from respkv.system import platform, signals
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.system.fetch_pool import FetchPool
 from respkv.system.threads import Syncer, Worker
-from respkv.tunables import Tunables
 
 if TYPE_CHECKING:
     from respkv.server.metrics.endpoint import Endpoint

@@ -18,11 +18,11 @@ from urllib.parse import urlsplit
 
 import structlog
 
-from respkv.address import is_loopback
 from respkv.cluster import map_store
 from respkv.config import Config
 from respkv.config.guessable import is_example_secret
 from respkv.net import resolver
+from respkv.text.address import is_loopback
 
 log = structlog.get_logger()
 

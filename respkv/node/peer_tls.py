@@ -13,10 +13,10 @@ from contextlib import suppress
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config, ConfigError
+from respkv.constants.tunables import Tunables
 from respkv.net import tls
 from respkv.net.listener import connect
 from respkv.peers.handshake import Handshake, HandshakeError
-from respkv.tunables import Tunables
 
 
 class _Answer(enum.Enum):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from respkv.node.identity.manifest import WrongDirectory
-from respkv.suggestions import suggest
+from respkv.reporting.suggestions import suggest
 
 if TYPE_CHECKING:
     from respkv.shard.replica.replica import Replica

@@ -19,8 +19,8 @@ import structlog
 from respkv.acl.user import User
 from respkv.acl.users import Users, UsersError
 from respkv.fileio.disk import replace_file
-from respkv.log import audit_log
-from respkv.reply import OK, Reply, RespError
+from respkv.replies.reply import OK, Reply, RespError
+from respkv.reporting.log import audit_log
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import SharedUsers
 from respkv.system.clock import Clock

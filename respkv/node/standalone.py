@@ -26,6 +26,7 @@ import structlog
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config
+from respkv.constants.tunables import Tunables
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.net import tls
@@ -34,7 +35,6 @@ from respkv.peers.frames import Message
 from respkv.peers.messages import MAP, STATUS, Status, decode_map
 from respkv.peers.peers import Peers
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 

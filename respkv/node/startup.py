@@ -18,7 +18,6 @@ from pathlib import Path
 import structlog
 from msgspec.structs import replace
 
-from respkv.address import is_loopback
 from respkv.cluster import map_store
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
@@ -33,6 +32,7 @@ from respkv.node.identity import manifest
 from respkv.node.identity.manifest import WrongDirectory
 from respkv.raft.identity import journal_existed
 from respkv.shard.replica import shard_count
+from respkv.text.address import is_loopback
 
 log = structlog.get_logger()
 

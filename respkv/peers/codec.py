@@ -14,8 +14,8 @@
 | 10        | `Decimal`    | the digits                                           |
 | 11        | `ByProtocol` | the encoded list of its RESP2 and RESP3 forms        |
 
-The classes are those of `respkv.reply`, for RESP replies such as simple strings, errors and RESP3 sets and maps.
-Decoding produces only these types and MessagePack's own. A Python set arrives as a list.
+The classes are those of `respkv.replies.reply`, for RESP replies such as simple strings, errors and RESP3 sets and
+maps. Decoding produces only these types and MessagePack's own. A Python set arrives as a list.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Any
 
 import msgspec
 
-from respkv.reply import (
+from respkv.replies.reply import (
     NULL_ARRAY,
     BigNumber,
     ByProtocol,

@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple
 
 import structlog
 
-from respkv.address import HostPort, is_loopback
 from respkv.net import resolver
 from respkv.net.resolver import LookupFailed
+from respkv.text.address import HostPort, is_loopback
 
 log = structlog.get_logger()
 

@@ -23,10 +23,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.log import Entry
 from respkv.raft.messages import ACK, Ack, Append, Message
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
-from respkv.tunables import Tunables
 
 UNAPPLIED_WINDOWS_MAX = 4  # the committed entries that may wait to be applied, in replication windows
 

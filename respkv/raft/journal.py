@@ -33,6 +33,7 @@ from pathlib import Path
 
 import structlog
 
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
 from respkv.fileio.reader import BLOCK_BYTES
 from respkv.raft.journal_files import Segment, SegmentFiles
@@ -48,7 +49,6 @@ from respkv.raft.segment import (
 )
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.system.platform import disable_copy_on_write
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 log = structlog.get_logger()
 

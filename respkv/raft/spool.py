@@ -30,11 +30,11 @@ from typing import Final
 import msgspec
 import structlog
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.raft.log import Entry, ShardLog, take_entries
 from respkv.system.threads import Worker
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 

@@ -21,12 +21,12 @@
 | BigNumber | bulk string | `(` and the digits |
 | Decimal | bulk string | `,` and the digits |
 
-The capitalized types are the reply classes of `respkv.reply`. `LargeBulk` is a large string held as a list of buffers,
-`Pairs` holds pairs such as members and scores, `PairMap` is XREAD's map of streams, and `Encoded` is already RESP
-bytes.
+The capitalized types are the reply classes of `respkv.replies.reply`. `LargeBulk` is a large string held as a list of
+buffers, `Pairs` holds pairs such as members and scores, `PairMap` is XREAD's map of streams, and `Encoded` is already
+RESP bytes.
 
 Every element of every reply ends with CRLF. Floats are formatted with `%.17g` as in Redis 7.0, or with `short` as short
-doubles (`respkv.doubles`). The special values are `inf`, `-inf` and `nan`.
+doubles (`respkv.replies.doubles`). The special values are `inf`, `-inf` and `nan`.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ from itertools import chain, islice, repeat
 from operator import itemgetter
 from typing import Any, Final
 
-from respkv.doubles import short_double, short_doubles
-from respkv.reply import OK as OK_STATUS
-from respkv.reply import (
+from respkv.replies.doubles import short_double, short_doubles
+from respkv.replies.reply import OK as OK_STATUS
+from respkv.replies.reply import (
     BigNumber,
     ByProtocol,
     Decimal,

@@ -20,7 +20,6 @@ from __future__ import annotations
 from io import BytesIO
 from typing import Final
 
-from respkv.quoting import UnbalancedQuotesError, split_words
 from respkv.resp.limits import (
     HEADER_BYTES_MAX,
     UNAUTHENTICATED_ARRAY_MAX,
@@ -28,6 +27,7 @@ from respkv.resp.limits import (
     Limits,
     ProtocolError,
 )
+from respkv.text.quoting import UnbalancedQuotesError, split_words
 
 _STAR: Final = ord("*")
 _DOLLAR: Final = ord("$")

@@ -15,8 +15,8 @@ from functools import cache
 from importlib.util import find_spec
 from typing import Final
 
-from respkv import errors
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 
 _REMEDY: Final = "run pip install 'respkv[lua]', which may need a C compiler, or use Python 3.11 to 3.14"
 

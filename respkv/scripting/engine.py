@@ -25,8 +25,10 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 import structlog
 from lupa import lua51
 
-from respkv import reply_limit
-from respkv.reply import ByProtocol, Reply, RespError
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.constants.version import REDIS_VERSION, has_short_doubles, version_number
+from respkv.replies import reply_limit
+from respkv.replies.reply import ByProtocol, Reply, RespError
 from respkv.scripting import Ended
 from respkv.scripting.binary import BIT, STRUCT, pack_number, unpack_number
 from respkv.scripting.bytecode import FEW_ARGUMENTS, can_pass_many_arguments
@@ -44,8 +46,6 @@ from respkv.scripting.values import (
     words_of,
 )
 from respkv.scripting.watchdog import Watchdog
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
-from respkv.version import REDIS_VERSION, has_short_doubles, version_number
 
 _ARGUMENTS_MAX: Final = 1_000  # per call into Lua, whose stack holds fewer than 8,000; more are passed in tables
 _RESULTS_MAX: Final = 7_990  # per call from Lua, for the same reason

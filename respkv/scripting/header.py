@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 
 NO_WRITES: Final = b"no-writes"
 ALLOW_OOM: Final = b"allow-oom"

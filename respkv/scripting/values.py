@@ -2,7 +2,7 @@
 
 In Python, a Lua string is `bytes`, a number is `int` or `float`, and nil is `None`. Tables and functions are proxy
 objects of lupa. `protocol` is the RESP version, 2 or 3, that the script has selected with `redis.setresp`.
-With `short`, a number that becomes text is a short double (`respkv.doubles`).
+With `short`, a number that becomes text is a short double (`respkv.replies.doubles`).
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from lupa import lua51
 
-from respkv.doubles import short_double
-from respkv.reply import (
+from respkv.replies.doubles import short_double
+from respkv.replies.reply import (
     BigNumber,
     ByProtocol,
     Decimal,
@@ -27,7 +27,7 @@ from respkv.reply import (
     Simple,
     Verbatim,
 )
-from respkv.reply_limit import is_large, size_of
+from respkv.replies.reply_limit import is_large, size_of
 
 _INT_MIN: Final = -(1 << 63)
 _INT_MAX: Final = (1 << 63) - 1

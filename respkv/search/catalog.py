@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
-from respkv import errors
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import TYPE, alias_key, index_key
+from respkv.replies import errors
 from respkv.search.schema import Definition
 
 INDEXES_MAX: Final = 256

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from respkv.reply import ByProtocol
+from respkv.replies.reply import ByProtocol
 from respkv.search.declaring import create_command, flags_of, type_of
 from respkv.search.schema import AnyField, Definition, TagField, TextField, VectorField
 from respkv.search.view import Status

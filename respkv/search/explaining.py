@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Any, Final
 
-from respkv import errors
+from respkv.replies import errors
 from respkv.search.index.extraction import encode, fold
 from respkv.search.index.language import Language
 from respkv.search.index.postings import no_check

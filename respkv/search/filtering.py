@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from respkv.errors import KnownError
 from respkv.keyspace.suspension import Check
-from respkv.reply import RespError
+from respkv.replies.errors import KnownError
+from respkv.replies.reply import RespError
 from respkv.search import loading
 from respkv.search.aggregate.expressions import ExpressionParser
 from respkv.search.aggregate.limits import Budget

@@ -21,7 +21,6 @@ import structlog
 from pyroaring import BitMap
 from sortedcontainers import SortedList
 
-from respkv import errors
 from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.db import Db
 from respkv.keyspace.hash_slot import slot_of
@@ -29,8 +28,8 @@ from respkv.keyspace.slots import SlotSet
 from respkv.keyspace.suspension import Check, map_in_chunks
 from respkv.keyspace.system import buckets_of, client_key
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.printable import printable
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.search.cold_documents import WINDOW_DOCUMENTS
 from respkv.search.contents import Contents, Indexable, is_staged
 from respkv.search.deferred import DeferredKeys
@@ -44,6 +43,7 @@ from respkv.search.pin import Pin
 from respkv.search.saving import UNKNOWN, ContentHashes, content_hash
 from respkv.search.schema import Definition, VectorField
 from respkv.storage.errors import Damaged
+from respkv.text.printable import printable
 
 log = structlog.get_logger()
 

@@ -13,8 +13,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Final, NamedTuple
 
-from respkv import errors
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.search.schema import Definition, VectorField
 from respkv.system.imports import IMPORT_LOCK, trial_import
 

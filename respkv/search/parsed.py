@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from respkv import errors
 from respkv.documents.codec import Json
 from respkv.keyspace.collections.document_pages import Document
+from respkv.replies import errors
 
 LARGE_BYTES: Final = 64 << 10
 MEMORY_BYTES_MAX: Final = 32 << 20  # the newest document is kept whatever its size

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from respkv.reply import Reply, Simple
+from respkv.replies.reply import Reply, Simple
 
 FIELDS: Final = Simple(b"extra_attributes")
 VALUES: Final = Simple(b"values")

@@ -20,10 +20,10 @@ import msgspec
 from pyroaring import BitMap
 from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
+from respkv.constants.version import __version__
 from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.suspension import Check
 from respkv.search.index import Index
-from respkv.version import __version__
 
 UNKNOWN: Final = 0
 """The content hash that matches no content."""

@@ -6,9 +6,9 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-from respkv import errors
-from respkv.printable import printable
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
+from respkv.text.printable import printable
 
 _NO_ARGUMENT: Final = "Expected an argument, but none provided"
 

@@ -28,6 +28,7 @@ from typing import Final, Literal, NamedTuple, Protocol, Self, TypedDict
 
 from xxhash import xxh3_64_intdigest
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import read_once, read_or_zeros
 from respkv.storage.cache import ReadCache, end_of_time
@@ -35,7 +36,6 @@ from respkv.storage.errors import OnDamage
 from respkv.storage.fetching import Fetch, Fetcher, Pool
 from respkv.storage.record import Columns, LargeRecord, Record
 from respkv.storage.rewrite import Rewrite
-from respkv.tunables import Tunables
 
 BUSY_PASSES: Final = 240
 """The write load counts as heavy if it would fill a data file within this many calls of `Maintenance.maintain`."""

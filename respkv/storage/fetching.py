@@ -21,7 +21,7 @@ from functools import partial
 from threading import get_ident
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from respkv.histogram import Histogram
+from respkv.reporting.histogram import Histogram
 
 COLD_S: Final = 2.0
 """An engine stays cold for this long after a cold read."""

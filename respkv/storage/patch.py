@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from respkv.constants.tunables import Tunables
 from respkv.storage import delta
 from respkv.storage.engine import Reader
 from respkv.storage.overlay import WHOLE_BYTES_MAX, Check, PieceMap, StoredString
 from respkv.storage.record import STRING, Record
-from respkv.tunables import Tunables
 
 # A long string may exceed the tunables' limits: by its length and the size of its deltas, up to these two maximums.
 _DELTAS_MAX: Final = 1024

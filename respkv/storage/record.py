@@ -28,9 +28,9 @@ from itertools import repeat
 from struct import Struct
 from typing import NamedTuple
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.fileio.checksum import crc32
 from respkv.fileio.reader import AHEAD_BYTES, Contents
-from respkv.tunables import DEFAULT_TUNABLES
 
 TOMBSTONE = 0
 STRING = 1

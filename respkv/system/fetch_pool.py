@@ -11,7 +11,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from respkv.config import ConfigError
-from respkv.histogram import Histogram
+from respkv.reporting.histogram import Histogram
 from respkv.system import platform
 from respkv.system.clock import Clock
 from respkv.system.threads import start_thread

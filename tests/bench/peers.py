@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from tests.bench.delayed_links import DELAYED_HOST, delaying
 from tests.bench.processes import PeerError, running, wait_until_ready
 from tests.bench.wire import HOST, ServerError, ask, ask_info, fields

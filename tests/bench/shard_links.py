@@ -20,7 +20,7 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from tests.bench import peers, shared_connection
 from tests.bench.delayed_links import DELAYED_HOST
 from tests.bench.driver import Sample

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from redis import Redis
 
-from respkv.version import REDIS_VERSION
+from respkv.constants.version import REDIS_VERSION
 from tests.compat.import_sources import Sources
 from tests.compat.targets import LOCAL_REDIS_VERSION, LocalTarget, SocketTarget, StringsTarget
 from tests.support.cluster import NodeProcess, TestCluster, running_redis, wait_until

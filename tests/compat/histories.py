@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.digest import digest
 from respkv.keyspace.values import ReadNeedsLog
@@ -22,7 +23,6 @@ from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.executor import Result
 from respkv.shard.state.machine import Machine
 from respkv.system.clock import SYSTEM_CLOCK
-from respkv.tunables import Tunables
 from tests.compat.targets import Command, comparable, plain
 from tests.support.engines import compact, open_test_engine, random_page_limits
 

@@ -24,7 +24,7 @@ from respkv.keyspace.collections.streams import GROUP
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import load
 from respkv.keyspace.values import SET, STREAM, ReadNeedsLog
-from respkv.reply import ByProtocol, Decimal, NullArray, OrderedSet, PairMap, Pairs, RespError, Simple
+from respkv.replies.reply import ByProtocol, Decimal, NullArray, OrderedSet, PairMap, Pairs, RespError, Simple
 from tests.support.engines import open_test_engine
 from tests.support.one_shard import writing
 

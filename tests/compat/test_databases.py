@@ -25,7 +25,7 @@ from respkv.keyspace.system import (
     prefix_of,
     system_key,
 )
-from respkv.reply import OK
+from respkv.replies.reply import OK
 from respkv.shard.protocol.runs import Ops, sent_by
 from tests.support.cluster import running_redis, wait_until
 from tests.support.one_leader import Leader, leading

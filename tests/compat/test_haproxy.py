@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.certificates import Authority
 from tests.support.cluster import free_ports, running_cluster, wait_until
 from tests.support.haproxy import running_haproxy

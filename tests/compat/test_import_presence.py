@@ -13,7 +13,7 @@ import pytest
 from respkv.admin.client import Address, ClientError
 from respkv.admin.master import Master
 from respkv.admin.transfer.live.replication import Replication
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.compat.import_sources import (
     PROGRAMS,
     WAIT_S,

@@ -21,8 +21,8 @@ from respkv.admin.transfer.target.tally import Tally
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.cli.live_import import _catch_up
 from respkv.cli.transfer import Import
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace.hash_slot import slot_of
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.compat.import_sources import Connection, Sources, begin_migration, end_migration
 from tests.support.running import embedded_server
 

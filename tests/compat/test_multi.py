@@ -12,7 +12,7 @@ import pytest
 from respkv.cluster.topology import Node, Topology
 from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.hash_slot import slot_of
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.server.commands.transactions import WATCHED_MAX
 from respkv.server.session.request import Request
 from respkv.server.session.transaction import COMMANDS_MAX, Transaction

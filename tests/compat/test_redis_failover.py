@@ -20,7 +20,7 @@ from respkv.admin.transfer.live.replication import Replication
 from respkv.admin.transfer.source import CannotContinue
 from respkv.cli import compare as comparing
 from respkv.cli import live_import, main
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.compat.followers import following, output_of
 from tests.compat.import_sources import PROGRAMS, WAIT_S, Connection, Sources, compare
 from tests.support.archiving import archiving

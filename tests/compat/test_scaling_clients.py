@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.compat.programs import JAVASCRIPT, run
 from tests.crash.harness.application import cluster_client
 from tests.crash.harness.growth import wait_connected

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.compat.import_sources import PROGRAMS
 from tests.compat.targets import SocketTarget
 from tests.support.mirroring import Mirroring, Workload

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 import redis
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.certificates import Authority
 from tests.support.cluster import (
     ROOT,

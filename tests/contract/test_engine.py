@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace.chains import ChainBatch
 from respkv.storage import delta
 from respkv.storage.batch import Batch
@@ -24,7 +25,6 @@ from respkv.storage.engine import SCAN_KEYS_MAX, Engine, Measure, hash_of
 from respkv.storage.errors import Damaged, Failed, Locked
 from respkv.storage.opening import ENGINES, open_engine
 from respkv.storage.record import STRING, Record
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.engine_data import (
     ALL,
     FIRST,

@@ -15,7 +15,7 @@ from itertools import product
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.sim import costs
 from tests.sim.cluster import Sim
 
@@ -367,8 +367,8 @@ def test_a_reply_above_the_limit_fails_only_its_read(route):
 
 def test_the_limit_on_undelivered_replies_is_per_client(route, monkeypatch):
     """The replies also exceed what one response of the leader holds."""
-    monkeypatch.setattr("respkv.reply_limit.CLIENT_BYTES_MAX", 2 << 20)
-    monkeypatch.setattr("respkv.reply_limit.BACKLOG_BYTES", 1 << 20)
+    monkeypatch.setattr("respkv.replies.reply_limit.CLIENT_BYTES_MAX", 2 << 20)
+    monkeypatch.setattr("respkv.replies.reply_limit.BACKLOG_BYTES", 1 << 20)
     with started(route) as clients:
         wires = [clients.connect(database=number % 2) for number in range(16)]
         replies = clients.call(wires, ["MGET" + " app:large" * 8, "GET app:s"] * 8)

@@ -6,9 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.server.clients.slow_path import TIMED
 from respkv.server.dispatch.batched import planner, route
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
 REQUESTS = """

@@ -12,13 +12,13 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.suspension import ReadTooSlow
 from respkv.storage import delta
 from respkv.storage.errors import Damaged
 from respkv.storage.opening import ENGINES
 from respkv.storage.overlay import StoredString
 from respkv.storage.record import STRING, Record
-from respkv.tunables import Tunables
 from tests.support.engines import compact
 from tests.support.one_shard import OneShard
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import ClientError
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.harness.change_faults import lose_disk
 from tests.crash.harness.growth import UNDISTURBED, MembershipTrial, status
 from tests.crash.harness.writers import check, wait_for_progress, writing

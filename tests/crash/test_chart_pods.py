@@ -19,7 +19,7 @@ import pytest
 import redis
 
 from respkv.admin.backup.opening import open_destination
-from respkv.version import __version__
+from respkv.constants.version import __version__
 from tests.released.version import LATEST
 from tests.support.archiving import restored, wait_restorable
 from tests.support.certificates import Authority

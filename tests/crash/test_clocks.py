@@ -11,8 +11,8 @@ import pytest
 
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.transfer import files
+from respkv.constants.tunables import Tunables
 from respkv.keyspace import rdb
-from respkv.tunables import Tunables
 from tests.crash.harness.inject import Injector
 from tests.support.archiving import archiving
 from tests.support.cluster import running_cluster, wait_until

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import redis
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.harness.directories import flip, is_repaired, sealed_files
 from tests.support.cluster import (
     ROOT,

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import Address, Client, ClientError
-from respkv.version import __version__
+from respkv.constants.version import __version__
 from tests.released.version import LATEST
 from tests.support.cluster import ROOT, START_S, STOP_S, wait_until
 from tests.support.deployment import TOOLS, load_yaml

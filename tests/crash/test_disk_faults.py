@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.harness import full_disk, full_follower, inject
 from tests.crash.harness.inject import Injector
 from tests.crash.harness.isolated import isolated, unavailable_reason

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from redis.cluster import ClusterNode, RedisCluster
 
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from tests.crash.harness.writers import check, wait_for_progress, writing
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STOP_S, TestCluster, running_cluster
 from tests.support.write_log import on_other_nodes

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 import redis
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.large_values import Content, bystanders, check_get, send_set
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STABLE_LEADERS, NodeProcess, TestCluster, running_cluster
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from respkv.commands.core.table import find, resolve
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from tests.crash.harness import mixed
 from tests.crash.harness.mixed_commands import EXCLUDED, Generator, specs
 

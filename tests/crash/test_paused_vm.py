@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.harness.inject import Injector
 from tests.crash.harness.network import Mesh
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, running_cluster

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.harness.directories import replace_directory, save, wipe
 from tests.crash.harness.growth import status
 from tests.crash.harness.survivors import fill, has_alice, start, voters

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.harness.writers import check, wait_for_progress, writing
 from tests.support.cluster import (
     DEFAULT_OPTIONS,

@@ -14,8 +14,8 @@ import pytest
 import redis
 
 from respkv.cli import main
+from respkv.constants.tunables import Tunables
 from respkv.storage import opening
-from respkv.tunables import Tunables
 from tests.crash.harness import full_disk
 from tests.crash.harness.directories import flip, is_repaired
 from tests.crash.harness.isolated import isolated, unavailable_reason

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.harness.soak_load import TRACKED_KEYS_PER_VISITOR, VISITORS, Key, Load
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, NodeProcess, TestCluster, wait_until
 from tests.support.engines import ENGINE

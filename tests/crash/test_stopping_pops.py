@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.cluster import running_cluster, wait_until
 from tests.support.wire import Wire
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.harness import nemesis
 from tests.crash.harness.clients import FAR_EXPIRY_S
 from tests.crash.harness.trial import Trial

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
 
 

@@ -22,7 +22,7 @@ from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE
 from respkv.cli.shell.prompt import HISTORY_VARIABLE
 from respkv.config import options
 from respkv.config.environment import CONFIG_VARIABLE
-from respkv.suggestions import URL_VARIABLE
+from respkv.reporting.suggestions import URL_VARIABLE
 from tests.docs.text import codes, paragraph, table
 
 _TLS_FLAGS = {f"--{name}": about for name, about in TLS_HELP.items()}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from random import Random
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search.aggregate.functions import FUNCTIONS, OPERATORS
 from tests.fuzz.source import FLOATS, HUGE, mutate
 from tests.support.aggregation import HybridShards, Shards, arguments

@@ -18,8 +18,7 @@ from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import encode_string
 from respkv.keyspace.system import LAYOUT
 from respkv.keyspace.values import STRING, ReadNeedsLog
-from respkv.quoting import UnbalancedQuotesError, split_words
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.resp.encoder import encode, encode_commands
 from respkv.resp.parser import Limits, Parser
 from respkv.resp.strict import StrictParser
@@ -27,6 +26,7 @@ from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, 
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.machine import Machine
 from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.text.quoting import UnbalancedQuotesError, split_words
 from tests.fuzz import extremes
 from tests.fuzz.source import cut, mutate, some_bytes
 from tests.support.packed import FORMS, payload

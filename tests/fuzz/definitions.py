@@ -6,7 +6,7 @@ from random import Random
 
 import msgspec
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search import catalog
 from respkv.search.declaring import create_command, parse_create
 

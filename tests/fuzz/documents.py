@@ -9,7 +9,7 @@ from random import Random
 
 from respkv.documents.codec import indented, parse, serialize
 from respkv.documents.paths import compile_path
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from tests.fuzz.source import mutate
 
 TEXTS = (

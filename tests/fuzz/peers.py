@@ -12,6 +12,7 @@ from typing import Any
 
 from respkv.acl.user import User
 from respkv.cluster.topology import Node, Topology
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.hash_slot import slot_of
 from respkv.net.schema import BadMessage
@@ -28,7 +29,7 @@ from respkv.raft.chunking import PIECE
 from respkv.raft.follower import LogDivergence
 from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
-from respkv.reply import NULL_ARRAY, OK, LargeBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
+from respkv.replies.reply import NULL_ARRAY, OK, LargeBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode as encode_reply
 from respkv.search.jobs import compute_inline
 from respkv.server.auth.access import Access
@@ -60,7 +61,6 @@ from respkv.shard.replica.replica import Replica
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import encode as encode_record
 from respkv.storage.record import encode_puts
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.fuzz.server_messages import server_message
 from tests.fuzz.source import any_value, cut, mutate, mutate_value, some_bytes
 from tests.support.casks import CLEAR_RECORD

@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import cache
 from random import Random
 
-from respkv.reply import ByProtocol, RespError
+from respkv.replies.reply import ByProtocol, RespError
 from respkv.search.explaining import explain
 from tests.fuzz.source import FLOATS, HUGE, mutate
 from tests.support.aggregation import arguments

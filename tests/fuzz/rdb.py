@@ -19,7 +19,7 @@ from respkv.keyspace.collections.streams import CONSUMER, GROUP, PENDING
 from respkv.keyspace.rdb.packed import listpack, pack_listpack
 from respkv.keyspace.rdb.strings import UNLIMITED, Reader, encode_length, encode_string
 from respkv.keyspace.values import BLOOM, HASH, LIST, SET, SORTED_SET, STREAM, STRING
-from respkv.reply import OK, RespError
+from respkv.replies.reply import OK, RespError
 from respkv.resp.encoder import encode
 from tests.fuzz.clients import run_on_shard
 from tests.fuzz.source import HUGE, NUMBERS, mutate, some_bytes

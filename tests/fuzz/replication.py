@@ -19,9 +19,9 @@ from respkv.admin.master import Master
 from respkv.admin.transfer.files import FileError
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Replication
+from respkv.constants.tunables import Tunables
 from respkv.keyspace import rdb
 from respkv.resp.encoder import encode_commands
-from respkv.tunables import Tunables
 from tests.fuzz.clients import ARGUMENTS, WORDS
 from tests.fuzz.rdb import rdb_file
 from tests.fuzz.source import cut, mutate

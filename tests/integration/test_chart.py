@@ -14,10 +14,10 @@ import pytest
 
 from respkv.cli.commands import app
 from respkv.config import load
+from respkv.constants.version import __version__
 from respkv.fileio.disk import Disk
 from respkv.node.identity.manifest import Manifest
 from respkv.node.identity.manifest import write as write_manifest
-from respkv.version import __version__
 from tests.support.chart import CHART, HELM, IMAGE, OPTION_NAMES, Refused, helm, manifests, option_names, render, stamp
 from tests.support.cluster import START_S
 from tests.support.deployment import BACKUP_MANIFEST, MANIFEST, TOOLS, manifest

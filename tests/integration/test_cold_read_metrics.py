@@ -8,7 +8,7 @@ import pytest
 from respkv.admin.client import Address
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
-from respkv.histogram import BOUNDS_SECONDS, Histogram
+from respkv.reporting.histogram import BOUNDS_SECONDS, Histogram
 from respkv.server.metrics.cold_reads import cold_read_fields
 from tests.support.cluster import free_ports, running_cluster, wait_until
 from tests.support.page_cache import evict, eviction_problem

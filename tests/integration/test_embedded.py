@@ -15,7 +15,7 @@ import pytest
 import redis
 
 import respkv
-from respkv.tunables import TUNABLES_VARIABLE
+from respkv.constants.tunables import TUNABLES_VARIABLE
 from tests.crash.harness.isolated import isolated, unavailable_reason
 from tests.support.cluster import ROOT, wait_until
 

@@ -10,7 +10,7 @@ import pytest
 
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.objects import Archive
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.archiving import archiving
 from tests.support.cluster import NodeProcess, wait_until
 from tests.support.running import stable_cluster

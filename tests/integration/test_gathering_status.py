@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.cluster import running_cluster, wait_until
 
 # The low threshold keeps the leaders together for 25 s after the last script, while the tools start.

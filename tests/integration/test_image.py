@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from respkv import errors, health
+from respkv import health
 from respkv.config import Config, load
 from respkv.config.environment import CONFIG_VARIABLE
+from respkv.replies import errors
 from respkv.server.auth.access import Access
 from tests.support.clock import stopped_clock
 from tests.support.cluster import free_ports

@@ -25,6 +25,7 @@ from respkv.admin.transfer.users import restore_users
 from respkv.cli import transfer
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.config import ConfigError
+from respkv.constants.tunables import Tunables
 from respkv.keyspace import rdb
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.rdb.strings import encode_length
@@ -32,7 +33,6 @@ from respkv.keyspace.rdb.values import VALKEY_VERSION
 from respkv.keyspace.system import RESERVED
 from respkv.keyspace.values import KEY_BYTES_MAX, LIST, STRING
 from respkv.resp.encoder import encode_commands
-from respkv.tunables import Tunables
 from tests.support.running import respkv
 from tests.support.wire import HOST, Wire
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.cluster import wait_until
 from tests.support.running import respkv
 from tests.support.wire import Wire

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from respkv.log import BURST, EVENTS_PER_S
+from respkv.reporting.log import BURST, EVENTS_PER_S
 from tests.support.cluster import START_S, NodeProcess, free_ports, wait_until
 
 

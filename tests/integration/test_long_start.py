@@ -15,7 +15,7 @@ import pytest
 
 import respkv
 from respkv import embedded
-from respkv.tunables import TUNABLES_VARIABLE, Tunables
+from respkv.constants.tunables import TUNABLES_VARIABLE, Tunables
 from tests.support.clock import ManualTime
 from tests.support.cluster import REPLY_S, ROOT, START_S, free_ports, running_cluster, wait_until
 

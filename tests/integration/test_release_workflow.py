@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.version import __version__
+from respkv.constants.version import __version__
 from tests.support.cluster import ROOT, START_S, running_cluster
 from tests.support.deployment import TOOLS
 from tests.support.machines import require
@@ -64,7 +64,7 @@ def test_the_chart_has_the_version_of_the_package() -> None:
 @pytest.mark.parametrize("field", ["__version__", "version", "appVersion"])
 def test_a_version_that_differs_from_the_tag_is_named(field: str, tmp_path: Path) -> None:
     versions = dict.fromkeys(("__version__", "version", "appVersion"), "1.2.3") | {field: "1.2.30"}
-    write(tmp_path / "respkv/version.py", '__version__ = "{__version__}"\n'.format_map(versions))
+    write(tmp_path / "respkv/constants/version.py", '__version__ = "{__version__}"\n'.format_map(versions))
     chart = 'apiVersion: v2\nversion: {version} # comment\nappVersion: "{appVersion}"\n'
     write(tmp_path / "conf/chart/Chart.yaml", chart.format_map(versions))
     done = release(tmp_path, "check", "v1.2.3")

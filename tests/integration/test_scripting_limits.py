@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from lupa import lua51
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.scripting import Ended
 from respkv.scripting.bytecode import can_pass_many_arguments
 from respkv.scripting.engine import ScriptEngine

@@ -13,7 +13,7 @@ import pytest
 from respkv.admin.client import Address
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.cli import check
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.cluster import wait_until
 from tests.support.running import respkv, stable_cluster
 from tests.support.wire import Wire

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import redis
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.cluster import SHORT_TRANSFER_BACKOFF, TestCluster, wait_until
 from tests.support.running import stable_cluster
 

@@ -13,7 +13,7 @@ import pytest
 from respkv.admin.client import ClientError
 from respkv.admin.transfer import child, files
 from respkv.admin.transfer.child_request import ChildRequest
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
 from tests.support.running import embedded_server, stable_cluster
 from tests.support.wire import Wire

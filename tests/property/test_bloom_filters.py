@@ -6,10 +6,10 @@ from random import Random
 import pytest
 
 from respkv.commands.core.table import resolve
+from respkv.constants.tunables import Tunables
 from respkv.keyspace import rdb
 from respkv.keyspace.bloom import Header, hashes_of
 from respkv.keyspace.collections.missing_pages import missing_pages
-from respkv.tunables import Tunables
 from tests.support.engines import random_page_limits
 from tests.support.mirroring import words
 from tests.support.one_shard import OneShard

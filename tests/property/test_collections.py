@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections import page_cache
 from respkv.keyspace.collections.field_pages import Fields
@@ -25,7 +26,6 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.tree import Root, TreeNode
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import PAGES_BUCKET, parse_page_key
-from respkv.tunables import Tunables
 from tests.support.engines import open_test_engine, random_page_limits
 from tests.support.one_shard import writing
 

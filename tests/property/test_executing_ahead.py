@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.ahead import AheadView
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.digest import digest
@@ -19,7 +20,6 @@ from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandHitCorruption
 from respkv.shard.state.machine import Machine
-from respkv.tunables import Tunables
 from tests.compat.histories import History
 from tests.compat.targets import comparable, plain
 from tests.support.clock import stopped_clock

@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from respkv.commands.keys.keys import expire_keys
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import TIMERS_BUCKET
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.tunables import Tunables
 from tests.support.engines import open_test_engine, random_page_limits
 
 KEYS = [b"a", b"b", b"c"]

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from respkv.reply import OK, ByProtocol, RespError
+from respkv.replies.reply import OK, ByProtocol, RespError
 from tests.support.one_shard import OneShard
 
 Place = tuple[Any, Any]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.storage.bitcask import loading
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.chain import extended
@@ -22,7 +23,6 @@ from respkv.storage.bitcask.table import Positions, leaves_of
 from respkv.storage.delta import expiry_of, flagged
 from respkv.storage.engine import hash_of
 from respkv.storage.record import CLEAR_FIELD, DELETING_TYPES, TOMBSTONE_FIELD, Record
-from respkv.tunables import Tunables
 from tests.support.casks import is_abandoned_maintenance, packed_count
 from tests.support.engine_data import entry, frozen_contents, run
 from tests.support.seeds import seeds

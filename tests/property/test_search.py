@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace.suspension import Suspender
 from respkv.shard.replica import index_files
 from respkv.shard.replica.quarantine import index_files_in
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
 from tests.sim.slot_moves import begin_move, finish_move
 

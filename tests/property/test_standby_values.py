@@ -7,10 +7,10 @@ import random
 import pytest
 
 from respkv.admin.standby.writes import all_writes, update_writes
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import PAGES_BUCKET, parse_page_key
 from respkv.storage.record import MARKER, MARKER_VALUE, Record
 from respkv.storage.unreadable import columns_of
-from respkv.tunables import Tunables
 from tests.support.engines import random_page_limits
 from tests.support.mirroring import COMMANDS, LATER_MS, Mirroring, Workload, words
 from tests.support.seeds import seeds

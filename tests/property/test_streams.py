@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.streams import ID_MAX, Consumer, Pending, StreamValue
 from respkv.keyspace.db import Db
-from respkv.tunables import Tunables
 from tests.support.engines import open_test_engine, random_page_limits
 from tests.support.one_shard import writing
 

@@ -10,11 +10,11 @@ from random import Random
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.system import LAYOUT
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.record import encode_puts
-from respkv.tunables import Tunables
 
 KEYS = (b"a", b"b", b"c")
 SIZES = (0, 1, 1023, 1024, 4095, 9000, 20_000)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from respkv import errors
-from respkv.errors import KnownError
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.errors import KnownError
+from respkv.replies.reply import RespError
 from respkv.shard.protocol.cross_shard import asks_for_coordinator, unavailable_cause
 from respkv.shard.protocol.runs import QUERY_RUNNING
 

@@ -9,7 +9,7 @@ from itertools import takewhile
 from respkv.admin.backup.catalog import Catalog, Period
 from respkv.admin.backup.objects import Archive, Retention
 from respkv.admin.backup.upkeep import Upkeep
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.scenarios.faults.load import running
 from tests.sim.archiver import SimArchiver, State, entry_times, period_of, restore, set_clocks, unbounded
 from tests.sim.backup_readers import Readers

@@ -34,10 +34,10 @@ from pysyncobj import syncobj
 
 from respkv.admin.client import parse_info
 from respkv.cluster.map import NEWEST_VERSION
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.keyspace.hash_slot import slot_of
 from respkv.raft.messages import PREVOTE
 from respkv.shard.handle import ShardHandle
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.sim import disk, seams
 from tests.sim.checks import final_checks
 from tests.sim.checks.invariants import Broken

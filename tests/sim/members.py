@@ -16,10 +16,10 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from respkv.cluster.map import ClusterMap
+from respkv.constants.tunables import Tunables
 from respkv.control.planning.planner import Decision, Plan
 from respkv.raft.group import Group
 from respkv.raft.messages import INTRODUCED
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.network import Hold, raft
 from tests.sim.slot_moves import submit_change

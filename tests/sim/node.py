@@ -26,7 +26,7 @@ from respkv.node.identity import manifest
 from respkv.node.journal_sync import INTERVAL_S
 from respkv.peers.service import TICK_S
 from respkv.raft.journal import Journal
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.server.server import Server
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.errors import Damaged, Failed

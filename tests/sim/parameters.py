@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from respkv.config import Config
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 
 ALL_NODES = string.ascii_letters
 

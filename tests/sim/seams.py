@@ -24,7 +24,7 @@ from respkv.raft import identity as identity_module
 from respkv.raft import journal as journal_module
 from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import ShardLog
-from respkv.reply import LargeBulk, RespError
+from respkv.replies.reply import LargeBulk, RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline.batching.batcher import ClientBatch

@@ -8,7 +8,7 @@ from zlib import crc32
 
 import msgspec
 
-from respkv.reply import ByProtocol, RespError
+from respkv.replies.reply import ByProtocol, RespError
 from respkv.search import aggregate, hybrid
 from respkv.search.declaring import parse_create
 from respkv.search.index import Index

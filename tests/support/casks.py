@@ -6,11 +6,11 @@ import os
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.finding import Finding
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.frame import SEAL_MAGIC
 from respkv.storage.record import CLEAR, Record, encode
-from respkv.tunables import Tunables
 
 CLEAR_RECORD = encode(CLEAR, 0, b"", b"")
 

@@ -28,8 +28,8 @@ import redis
 
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.cli import cluster as cluster_command
+from respkv.constants.tunables import DEFAULT_TUNABLES, TUNABLES_VARIABLE, Tunables
 from respkv.keyspace.hash_slot import slot_of
-from respkv.tunables import DEFAULT_TUNABLES, TUNABLES_VARIABLE, Tunables
 from tests.support.engines import ENGINE
 from tests.support.fork_server import FORK_SERVERS
 

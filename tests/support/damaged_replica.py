@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 from respkv.cluster.topology import Shard
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.fileio.disk import Disk
 from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.raft.identity import Identity
@@ -14,7 +15,6 @@ from respkv.shard.replica.journal_opening import open_journal
 from respkv.shard.replica.replica import Replica
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.record import Columns
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.support.lone_replica import THREE, lone_replica, small_config
 from tests.support.shard import fail

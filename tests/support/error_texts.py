@@ -1,4 +1,4 @@
-"""Common error texts of Redis. They are not taken from `respkv.errors`, so that a change there fails the tests."""
+"""Common error texts of Redis. They are not from `respkv.replies.errors`, so that a change there fails the tests."""
 
 NOT_FLOAT = "ERR value is not a valid float"
 NOT_INTEGER = "ERR value is not an integer or out of range"

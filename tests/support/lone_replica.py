@@ -6,10 +6,10 @@ from unittest.mock import MagicMock
 
 from respkv.cluster.topology import Shard
 from respkv.config import load
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.raft.identity import Identity
 from respkv.shard.replica.context import ReplicaContext
 from respkv.shard.replica.replica import Replica
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.support.fault_disk import FaultDisk
 from tests.support.shard import NO_SERVER, fail, lone_handle

@@ -16,9 +16,9 @@ from respkv.admin.standby.writes import all_writes, update_writes
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import resolve
 from respkv.commands.streams.stream_ids import parse_id
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace.db import Db
-from respkv.reply import RespError
-from respkv.tunables import DEFAULT_TUNABLES
+from respkv.replies.reply import RespError
 from tests.compat.targets import plain
 from tests.support.engines import open_test_engine
 from tests.support.fault_disk import FaultDisk

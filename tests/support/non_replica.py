@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from respkv.cluster.topology import Shard
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.messages import FORWARD, OUTCOME_QUERY, READ, Hint, Outcome, OutcomeReport
 from tests.support.clock import ManualTime

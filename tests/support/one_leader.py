@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 import respkv.commands  # noqa: F401  (fills the table)
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.keyspace.digest import Digest, digest
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.values import ReadNeedsLog
@@ -22,7 +23,6 @@ from respkv.shard.state.machine import Machine
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.record import encode_puts
 from respkv.system.clock import Clock
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.clock import ManualTime
 from tests.support.engines import open_test_engine
 

@@ -10,14 +10,14 @@ from typing import Any
 import respkv.commands  # noqa: F401  (fills the table)
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import resolve
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import RECORDS_BUCKET
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.state.index_access import IndexAccess
 from respkv.shard.state.indexes import Indexes
 from respkv.shard.state.script_calls import NoServer, ScriptHost
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.clock import stopped_clock
 from tests.support.engines import open_test_engine
 from tests.support.fault_disk import FaultDisk

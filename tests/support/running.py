@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from respkv import Server
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.cluster import (
     STABLE_LEADERS,
     STABLE_LINKS,

@@ -5,9 +5,9 @@ from __future__ import annotations
 import struct
 from typing import Any
 
-from respkv.reply import ByProtocol, Simple
+from respkv.constants.tunables import DEFAULT_TUNABLES
+from respkv.replies.reply import ByProtocol, Simple
 from respkv.search import searching
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support import aggregation
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from respkv.admin.client import Address, Client
 from respkv.cli.process import running_pid
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.cluster import (
     REPLY_S,
     ROOT,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from respkv.keyspace.system import NONE, SystemRecord
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.pipeline.batching.admission import Admission
 from tests.support.clock import LONG_S
 

@@ -6,10 +6,10 @@ import os
 from pathlib import Path
 from typing import Any
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.disk import Disk
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.record import Record
-from respkv.tunables import Tunables
 
 State = dict[bytes, Record]
 SEGMENT_BYTES = 2048

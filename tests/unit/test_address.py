@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.address import HostPort, connect_host, is_loopback
 from respkv.config import Config
 from respkv.server.auth.access import Access
 from respkv.server.clients.sockets import address_of, is_loopback_client
+from respkv.text.address import HostPort, connect_host, is_loopback
 from tests.support.clock import stopped_clock
 
 LOOPBACK = ["127.0.0.1", "127.8.9.10", "::1", "::ffff:127.0.0.1", "localhost"]

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from respkv import doubles
-from respkv.doubles import _digits, _notation, short_double, short_doubles
+from respkv.replies import doubles
+from respkv.replies.doubles import _digits, _notation, short_double, short_doubles
 
 TEXTS = """0 -0 inf -inf nan 3.14 -2.5 0.1 0.00001 1e-7 1.234e-6 0.0012345678 1700000000.123 1.23451234567e+4
 1700000000123456768 -4611686018427387904 4611686018427389000 9e+18 5e-324 1.7976931348623157e+308

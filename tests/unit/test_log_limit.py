@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from respkv import log
+from respkv.reporting import log
 from tests.support.clock import ManualTime
 
 

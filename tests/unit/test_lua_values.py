@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from respkv.reply import ByProtocol
+from respkv.replies.reply import ByProtocol
 from respkv.scripting.values import lua_value
 
 

@@ -21,7 +21,7 @@ from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError, load
 from respkv.config.machine import process_environment
 from respkv.config.rewrite import rewritten
-from respkv.tunables import DEFAULT_TUNABLES
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime
 from tests.support.cluster import free_ports, wait_until
 

@@ -11,8 +11,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from respkv import log
-from respkv.histogram import BOUNDS_SECONDS, Histogram
+from respkv.reporting import log
+from respkv.reporting.histogram import BOUNDS_SECONDS, Histogram
 from respkv.server.metrics.prometheus import Metrics, serve
 from tests.support.cluster import free_ports
 

@@ -8,7 +8,7 @@ from respkv import Server
 from respkv.admin import overview
 from respkv.admin.overview import NodeStatus
 from respkv.cli import main, status
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 TEXT = "a\x1b[2J:100:[/b][red]\x9b\r\u202e"
 SHOWN = r"a\x1b[2J:100:[/b][red]\x9b\r\u202e"

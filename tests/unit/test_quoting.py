@@ -6,9 +6,9 @@ import pytest
 
 from respkv.acl.databases import parse_list
 from respkv.acl.selector import Selector
-from respkv.quoting import UnbalancedQuotesError, escaped, split_words, without_quoted
+from respkv.reporting.suggestions import _SUGGESTION_OR_QUOTED
 from respkv.search.index.language import WORD
-from respkv.suggestions import _SUGGESTION_OR_QUOTED
+from respkv.text.quoting import UnbalancedQuotesError, escaped, split_words, without_quoted
 
 
 @pytest.mark.parametrize(

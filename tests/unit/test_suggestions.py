@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from respkv import log, suggestions
 from respkv.cli import banner, main
 from respkv.cli.backup import destination_of
 from respkv.cli.commands import app
 from respkv.cli.connection import NO_TLS, SourceTlsFlags
 from respkv.config import load
-from respkv.suggestions import complete
+from respkv.reporting import log, suggestions
+from respkv.reporting.suggestions import complete
 from tests.support.cluster import START_S, environment, free_ports
 from tests.support.source import literals, modules
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from respkv import suggestions
 from respkv.cli.commands import app, run
 from respkv.config import ConfigError
+from respkv.reporting import suggestions
 
 URL = "rediss://db-0.db-peers:6379"
 

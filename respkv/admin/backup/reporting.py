@@ -12,8 +12,8 @@ from respkv.admin.backup.nodes import Connections, send_report
 from respkv.admin.backup.objects import ArchiveError
 from respkv.admin.backup.run import STALL_S, Run
 from respkv.admin.client import ClientError, is_transient
-from respkv.printable import printable
 from respkv.shard.protocol.backup import ArchiverReport
+from respkv.text.printable import printable
 
 _REPORT_INTERVAL_S: Final = 1.0
 

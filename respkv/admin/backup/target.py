@@ -14,7 +14,7 @@ from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.source import is_cluster
 from respkv.admin.transfer.target.copying import libraries_at
 from respkv.admin.transfer.target.indexes import declarations_at
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 _SCAN_COUNT: Final = 10_000
 _EXISTING_REMEDY: Final = "--keep-existing adds only what the target lacks, and --replace overwrites what it has"

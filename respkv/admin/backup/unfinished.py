@@ -21,9 +21,9 @@ from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.pipeline import checked
 from respkv.admin.transfer.target.connection import Target
 from respkv.admin.transfer.target.tally import Tally
-from respkv.errors import KnownError
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import DATABASES_MAX
-from respkv.tunables import Tunables
+from respkv.replies.errors import KnownError
 
 KEY: Final = b"respkv:unfinished-restore"
 _LITERAL_PREFIX: Final = re.compile(rb"[^*?\[\\]*")

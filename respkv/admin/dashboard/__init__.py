@@ -24,13 +24,13 @@ from importlib.resources import files
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from respkv.address import is_loopback
 from respkv.admin.client import Address
 from respkv.admin.dashboard.samples import Sample, SharedSamples, TooManyVisitors
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
 from respkv.config import ConfigError
-from respkv.suggestions import complete
+from respkv.reporting.suggestions import complete
+from respkv.text.address import is_loopback
 
 _App = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 _AUTH_ERRORS: Final = ("NOAUTH", "WRONGPASS", "NOPERM")

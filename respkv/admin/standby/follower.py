@@ -43,8 +43,8 @@ from respkv.admin.standby.nodes import StandbyNodes
 from respkv.admin.standby.position import StandbyError, StandbyPosition
 from respkv.admin.standby.writes import Unedited, Write, all_writes, deletions, flushdb, update_writes
 from respkv.admin.transfer.pipeline import Pipeline
-from respkv.printable import printable
 from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.text.printable import printable
 
 log = structlog.get_logger()
 

@@ -15,9 +15,9 @@ from respkv.admin.backup.restoring import OWN_KEYS
 from respkv.admin.standby.connection import StandbyConnection
 from respkv.admin.standby.mirror import Mirror
 from respkv.admin.standby.nodes import StandbyNodes
-from respkv.errors import KnownError
 from respkv.keyspace.slots import load_slot_record, slot_set
 from respkv.keyspace.system import TIMERS_BUCKET, buckets_of, client_key, prefix_of, timer_key
+from respkv.replies.errors import KnownError
 from respkv.storage.engine import Engine
 
 _EXPIRY_MARGIN_MS: Final = 5000  # for the error in the standby's time

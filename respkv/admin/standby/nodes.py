@@ -11,8 +11,8 @@ from respkv.admin.overview import NodeStatus
 from respkv.admin.standby.connection import StandbyConnection
 from respkv.admin.standby.position import StandbyError
 from respkv.admin.transfer.target.evictions import may_evict
-from respkv.printable import counted
 from respkv.system.clock import Clock
+from respkv.text.printable import counted
 
 
 class StandbyNodes:

@@ -18,7 +18,6 @@ from respkv.admin.standby.mirror import EarlierValue, Mirror, ShardUpdate, is_lo
 from respkv.admin.transfer.declarations import CREATE, declarations_of
 from respkv.admin.transfer.splitting import Command, in_batches
 from respkv.admin.transfer.target.pieces import restoring
-from respkv.errors import KnownError
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.applied import Applied
 from respkv.keyspace.collections.shifting import shifted_ms
@@ -26,12 +25,13 @@ from respkv.keyspace.collections.tree import Root
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import alias_key, client_key, index_key, library_key
 from respkv.keyspace.values import STRING, TREE_FLAG
-from respkv.printable import printable
+from respkv.replies.errors import KnownError
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.storage.engine import Engine, Reader
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Record
 from respkv.storage.unreadable import is_marker_error
+from respkv.text.printable import printable
 
 log = structlog.get_logger()
 

@@ -9,7 +9,7 @@ from typing import Final
 from respkv.admin.overview import NodeStatus, node_order
 from respkv.admin.summary.document import BackupSummary, NodeSummary, ShardSummary
 from respkv.control.status import ClusterStatus
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 PREPARED_WARNING_MS: Final = 5000  # longer than an election in shard 0
 BACKUP_WARNING_S: Final = 60  # as in conf/alerts.yml

@@ -30,7 +30,7 @@ from respkv.admin.summary.document import (
     Summary,
 )
 from respkv.control.status import ChangeStatus, ClusterStatus, ShardStatus
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 _RECHECK_PAUSES_S: Final = (0.05, 0.15, 0.6, 1.2)  # two seconds in all, as the manual says
 

@@ -26,8 +26,8 @@ from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.child_request import ChildRequest, NodeTls
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.config import Config, ConfigError
-from respkv.printable import printable
 from respkv.system import launch, platform
+from respkv.text.printable import printable
 
 _NICE: Final = 10
 _MARGIN_BYTES: Final = 16 << 20  # more than the export writes between two checks of the free space

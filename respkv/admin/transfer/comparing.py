@@ -26,7 +26,7 @@ from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.admin.transfer.target.unsupported import unsupported_name
 from respkv.keyspace.collections.data_types import TYPE_CODES, type_name
 from respkv.keyspace.values import BLOOM
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 _SCAN_COUNT: Final = 1000
 _BATCH_BYTES: Final = 16 << 20

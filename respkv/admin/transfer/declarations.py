@@ -14,9 +14,9 @@ import msgspec
 
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import BadFormat
-from respkv.printable import printable
 from respkv.search import catalog
 from respkv.search.declaring import create_command
+from respkv.text.printable import printable
 
 Command = tuple[bytes, ...]
 

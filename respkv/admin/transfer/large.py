@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from respkv.admin.client import as_dict
 from respkv.admin.transfer.pipeline import Pipeline, checked
-from respkv.errors import is_unknown_command
+from respkv.replies.errors import is_unknown_command
 
 _ITEMS: Final = 1000
 _STRING_BYTES: Final = 1 << 20

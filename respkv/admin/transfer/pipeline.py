@@ -10,8 +10,8 @@ import hiredis
 
 from respkv.admin.client import Address, Client, ClientError, encoded, error_code, is_transient
 from respkv.admin.client_name import BULK_CLIENT_NAME
-from respkv.errors import KnownError
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.replies.errors import KnownError
 
 TIMEOUT_S: Final = 60.0
 

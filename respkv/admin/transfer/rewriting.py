@@ -13,9 +13,9 @@ from typing import Final
 import respkv.commands  # noqa: F401 - fills the table
 from respkv.commands.core.missing_types import missing_type_of
 from respkv.commands.core.table import resolve, spec_keys
-from respkv.errors import KnownError
 from respkv.keyspace.rdb import with_known_version
-from respkv.reply import RespError
+from respkv.replies.errors import KnownError
+from respkv.replies.reply import RespError
 
 EXPIRY_COMMANDS: Final = (b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT", b"PERSIST")
 MOVING_COMMANDS: Final = (b"RENAME", b"RENAMENX", b"MOVE", b"COPY")

@@ -24,11 +24,11 @@ from respkv.admin.transfer.files import REDIS_VERSION_FIELD, FileError, Output, 
 from respkv.admin.transfer.pipeline import ReadingPipeline, checked
 from respkv.admin.transfer.target.indexes import declarations_to_copy
 from respkv.admin.transfer.target.unsupported import Unsupported
-from respkv.errors import is_unknown_command
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.values import VALKEY_VERSION
-from respkv.printable import printable
+from respkv.replies.errors import is_unknown_command
 from respkv.system.clock import SYSTEM_CLOCK
+from respkv.text.printable import printable
 
 _Keys = Iterator[tuple[int, bytes, int, bytes]]
 """The database, name, expiry and DUMP payload of each key."""

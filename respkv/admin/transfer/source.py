@@ -14,8 +14,8 @@ import hiredis
 
 from respkv.admin.client import Address, ClientError, parse_info
 from respkv.admin.transfer.pipeline import Pipeline, ReadingPipeline, checked
-from respkv.errors import is_unknown_command
 from respkv.keyspace.rdb import with_known_version
+from respkv.replies.errors import is_unknown_command
 
 RIGHTS: Final = (
     "+psync +replconf +info +multi +exec +select +dump +pexpiretime +asking +cluster|slots +cluster|nodes %R~*"

@@ -15,7 +15,7 @@ from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, is
 from respkv.admin.client import Address, ClientError, ignoring_refusal
 from respkv.admin.transfer.files import aux_field
 from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 AUX_FIELD: Final = b"respkv-acl"
 _RESET: Final = (b"resetpass", b"resetkeys", b"resetchannels", b"clearselectors", b"-@all")

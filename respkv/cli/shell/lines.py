@@ -15,7 +15,7 @@ import hiredis
 
 from respkv.cli.shell.session import packed
 from respkv.config.textfile import TRAILING_COMMENT, UNDECODABLE, invisible_character
-from respkv.quoting import UnbalancedQuotesError, split_words, without_quoted
+from respkv.text.quoting import UnbalancedQuotesError, split_words, without_quoted
 
 CHUNK_BYTES: Final = 1 << 16
 _BOM: Final = codecs.BOM_UTF8

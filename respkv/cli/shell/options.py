@@ -12,7 +12,7 @@ from respkv.admin.tls import FLAGS
 from respkv.cli.flags import plain_flags
 from respkv.cli.servers import DEFAULT_URL, TlsValues
 from respkv.config import ConfigError
-from respkv.suggestions import URL_VARIABLE
+from respkv.reporting.suggestions import URL_VARIABLE
 
 _CONNECTION_OPTIONS: Final = ("--url", "--database", "-n", *(f"--{name}" for name in FLAGS))
 # `respkv.cli.commands` has the hints for these flags of redis-cli, because they apply to every tool.

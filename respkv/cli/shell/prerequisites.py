@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from respkv.cli.shell.replies import ARRAY, ERROR, Reply
-from respkv.errors import KnownError
+from respkv.replies.errors import KnownError
 
 _NAMES: Final = ("select", "swapdb", "multi", "discard", "watch", "unwatch", "auth", "hello", "reset")
 

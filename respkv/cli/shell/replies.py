@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from io import BufferedIOBase
 from typing import Final, NamedTuple
 
-from respkv.printable import printable
-from respkv.quoting import escaped
+from respkv.text.printable import printable
+from respkv.text.quoting import escaped
 
 STATUS, ERROR, STRING, VERBATIM, NULL, BOOLEAN, ARRAY, MAP, SET, PUSH = "+-$=_#*%~>"
 _NUMBERS: Final = {":": "integer", ",": "double", "(": "big number"}

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.args import at_least, integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import Members
@@ -18,8 +17,9 @@ from respkv.commands.core.table import command
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.events import HASH
-from respkv.reply import Reply, RespError
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
+from respkv.replies.reply_limit import Meter
 
 AT_MS_MAX: Final = (1 << 46) - 1
 """The latest expiry time that a hash field may have, in ms."""

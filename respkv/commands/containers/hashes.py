@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from itertools import chain
 
-from respkv import errors
 from respkv.commands.core import longdouble
 from respkv.commands.core.args import INT_MAX, INT_MIN, integer, integer_or_error
 from respkv.commands.core.context import Context
@@ -16,8 +15,9 @@ from respkv.commands.core.table import command
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import HASH
-from respkv.reply import OK, Reply
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply
+from respkv.replies.reply_limit import Meter
 
 _hash_write = partial(command, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0")
 _hash_read = partial(command, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="hash", since="2.0.0")

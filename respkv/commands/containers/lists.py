@@ -10,7 +10,6 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.args import at_least, integer, pop_count
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import BOTH_ENDS, FIRST_ITEM, LAST_ITEM, ItemRanges
@@ -19,8 +18,9 @@ from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import LIST
-from respkv.reply import NULL_ARRAY, OK, Reply
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.reply import NULL_ARRAY, OK, Reply
+from respkv.replies.reply_limit import Meter
 
 _SIDES: Final = {b"LEFT": True, b"RIGHT": False}
 _SOURCE: Final = KeySpec(1, 0, 1, ("RW", "access", "delete"))

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import filterfalse, repeat
 
-from respkv import errors
 from respkv.commands.core.args import at_least
 from respkv.commands.core.context import Context
 from respkv.commands.core.members import common_members, count_common, random_members, scan_members
@@ -17,8 +16,9 @@ from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SET
 from respkv.keyspace.suspension import map_in_chunks
-from respkv.reply import OrderedSet, Reply
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.reply import OrderedSet, Reply
+from respkv.replies.reply_limit import Meter
 
 _set_write = partial(command, flags="write fast", keys=(1, 1, 1), group="set", since="1.0.0")
 _set_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="set", since="1.0.0")

@@ -7,9 +7,9 @@ from functools import lru_cache
 from math import inf
 from typing import Final
 
-from respkv import errors
 from respkv.keyspace.system import DATABASES_MAX
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 
 INT_MIN: Final = -(1 << 63)
 INT_MAX: Final = (1 << 63) - 1

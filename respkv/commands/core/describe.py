@@ -8,7 +8,7 @@ from typing import Any
 
 from respkv.commands.core.syntax import Argument, parse
 from respkv.commands.core.table import CATEGORIES, FLAGS, KeySpec, Spec
-from respkv.reply import OrderedSet, Reply, Simple
+from respkv.replies.reply import OrderedSet, Reply, Simple
 
 
 def info(spec: Spec) -> list[Any]:

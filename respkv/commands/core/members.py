@@ -9,7 +9,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from respkv import errors
 from respkv.commands.core.args import INT_MAX, integer, integer_between, scan_cursor
 from respkv.commands.core.context import Context
 from respkv.commands.core.glob import key_matcher
@@ -18,8 +17,9 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import CHUNK_ITEMS
-from respkv.reply import Pairs, Reply
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.reply import Pairs, Reply
+from respkv.replies.reply_limit import Meter
 
 REPEATED_MAX: Final = 1 << 20
 """The maximum number of members that SRANDMEMBER, HRANDFIELD or ZRANDMEMBER returns for a negative count."""

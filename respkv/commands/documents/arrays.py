@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.context import Context
 from respkv.commands.documents.common import (
@@ -25,7 +24,8 @@ from respkv.documents.paths import Location, compile_path
 from respkv.documents.selectors import Budget
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import map_in_chunks
-from respkv.reply import Reply
+from respkv.replies import errors
+from respkv.replies.reply import Reply
 from respkv.search.words import unsupported
 
 _NOT_ARRAY = "not an array"

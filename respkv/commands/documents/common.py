@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from respkv import errors
 from respkv.commands.core.table import command
 from respkv.commands.documents.plan import Plan
 from respkv.documents.codec import Json, parse
@@ -14,7 +13,8 @@ from respkv.documents.paths import Location, Match, Path, compile_path
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import in_chunks
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 
 _json = partial(
     command, keys=(1, 1, 1), group="json", since="1.0.0", complexity="O(N) for N values that the path visits"

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import JSON_MGET
 from respkv.commands.core.table import command, run_subcommand
@@ -19,8 +18,9 @@ from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, map_in_chunks
 from respkv.keyspace.values import JSON
-from respkv.reply import ByProtocol, Reply, Simple
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.reply import ByProtocol, Reply, Simple
+from respkv.replies.reply_limit import Meter
 from respkv.search.words import unsupported
 
 _LAYOUT_OPTIONS: Final = (b"INDENT", b"NEWLINE", b"SPACE")

@@ -6,7 +6,6 @@ import math
 import operator
 from collections.abc import Callable
 
-from respkv import errors
 from respkv.commands.core.args import INT_MAX
 from respkv.commands.core.context import Context
 from respkv.commands.documents.common import change_each, json_write, parse_value, write_reply, wrong_value
@@ -14,7 +13,8 @@ from respkv.commands.documents.plan import Plan
 from respkv.documents.codec import INTEGERS, serialize
 from respkv.documents.paths import Location, compile_path
 from respkv.keyspace.db import Db
-from respkv.reply import ByProtocol, Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import ByProtocol, Reply, RespError
 
 
 def number_reply(number: float | None) -> float | None:

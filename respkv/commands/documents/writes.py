@@ -6,7 +6,6 @@ from functools import reduce
 from operator import getitem
 from typing import Any, Final
 
-from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import JSON_MSET
 from respkv.commands.documents.common import (
@@ -27,7 +26,8 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.events import MODULE
 from respkv.keyspace.suspension import in_chunks
 from respkv.keyspace.values import JSON
-from respkv.reply import OK, Reply
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply
 from respkv.search.words import unsupported
 
 _SET_COMPLEXITY: Final = "O(M + N) for a value of size M and N values that the path visits"

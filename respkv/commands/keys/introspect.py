@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from functools import partial
 
-from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command, run_subcommand
 from respkv.keyspace.db import Db
 from respkv.keyspace.usage import Frequency
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 
 _EMBEDDED_BYTES_MAX = 44
 _SHARED_INTEGERS = 10_000  # Redis shares the integers 0 to 9999, with the reference count below

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from respkv import errors
 from respkv.commands.core.args import double, integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import ItemRanges
@@ -25,8 +24,9 @@ from respkv.keyspace.prefetch import read_together
 from respkv.keyspace.suspension import in_chunks, map_in_chunks, sorted_in_chunks
 from respkv.keyspace.system import RESERVED
 from respkv.keyspace.values import KEY_BYTES_MAX
-from respkv.reply import Reply, RespError
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
+from respkv.replies.reply_limit import Meter
 
 _FLAGS = ("RO", "access")
 _PATTERN_KEYS = KeySpec(0, 0, 0, _FLAGS, "The keys that the `BY` and `GET` patterns derive from each element")

@@ -7,7 +7,6 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
-from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import EVERYWHERE, FanOut, Part, SlotOf
 from respkv.commands.core.table import command
@@ -15,7 +14,8 @@ from respkv.commands.search.headers import Pass
 from respkv.commands.search.reads import IndexRead, check_version, definition_to_read, final_reply
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, sorted_in_chunks
-from respkv.reply import OrderedSet, Reply, Simple
+from respkv.replies import errors
+from respkv.replies.reply import OrderedSet, Reply, Simple
 from respkv.search import catalog, describing, libraries
 from respkv.search.schema import Definition
 

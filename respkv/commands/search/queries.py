@@ -15,13 +15,13 @@ from respkv.commands.core.fanout import NextPass, Part, SlotOf
 from respkv.commands.core.table import command
 from respkv.commands.search.headers import Page, Pass, Rescore, with_header
 from respkv.commands.search.reads import IndexRead, check_version, final_reply, protocol_of
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.search import libraries
 from respkv.search.excerpt import Excerpt
 from respkv.search.schema import Definition
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 
 class _QueryCommand(IndexRead):

@@ -14,18 +14,18 @@ from zlib import crc32
 
 import msgspec
 
-from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import FanOut, NextPass, Part, SlotOf, last_pass
 from respkv.commands.core.table import Spec
 from respkv.commands.search.headers import AskVersion, CheckAccess, Header, Pass, Query, header_of, parts_with_header
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check
-from respkv.printable import printable
-from respkv.reply import Encoded, Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Encoded, Reply, RespError
 from respkv.search import catalog
 from respkv.search.schema import Definition
 from respkv.search.view import View
+from respkv.text.printable import printable
 
 
 def definition_to_read(db: Db, name: bytes, args: list[bytes], ctx: Context) -> Definition:

@@ -9,19 +9,19 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from respkv import errors
 from respkv.commands.core.args import INT_MAX, at_least, integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command
 from respkv.commands.streams.stream_groups import find_group, note_poll, now_ms_of, stamp_ms_of, touch_consumer
 from respkv.commands.streams.stream_ids import format_id, parse_id, parse_start
 from respkv.commands.streams.streams import entry_reply
-from respkv.errors import quoted
 from respkv.keyspace.collections.rows import ID_MIN
 from respkv.keyspace.collections.streams import Pending
 from respkv.keyspace.db import Db
-from respkv.reply import Reply, RespError
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.errors import quoted
+from respkv.replies.reply import Reply, RespError
+from respkv.replies.reply_limit import Meter
 
 _ATTEMPTS: Final = 10  # XAUTOCLAIM examines up to this many pending entries per entry that it may claim
 _DEFAULT_COUNT: Final = 100

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.args import at_least
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command
@@ -14,7 +13,8 @@ from respkv.commands.streams.stream_ids import parse_id
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STREAM
-from respkv.reply import Reply
+from respkv.replies import errors
+from respkv.replies.reply import Reply
 
 REFERENCES: Final = frozenset((b"KEEPREF", b"DELREF", b"ACKED"))
 """The policies for deleting stream entries that consumer groups still reference.

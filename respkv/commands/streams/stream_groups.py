@@ -14,21 +14,21 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from respkv import errors
 from respkv.commands.core.args import INT_MAX, integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import LAST_ITEM
 from respkv.commands.core.table import KeySpec, command, run_subcommand
 from respkv.commands.streams.stream_ids import after, format_id, parse_bound, parse_end, parse_id, parse_start
 from respkv.commands.streams.streams import Reading, entry_reply, first_id, metered, read_reply, reading_of
-from respkv.errors import quoted
 from respkv.keyspace.collections.rows import ID_MIN
 from respkv.keyspace.collections.streams import ID_MAX, Consumer, Entry, Group, Pending, StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STREAM
 from respkv.keyspace.system import client_key
-from respkv.reply import NULL_ARRAY, OK, Reply, RespError
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.errors import quoted
+from respkv.replies.reply import NULL_ARRAY, OK, Reply, RespError
+from respkv.replies.reply_limit import Meter
 
 _CREATE_WORDS_MAX: Final = 8
 

@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from respkv import errors
 from respkv.keyspace.collections.rows import ID_MIN
 from respkv.keyspace.collections.streams import ID_MAX
+from respkv.replies import errors
 
 _HALF_MAX: Final = (1 << 64) - 1
 _ID: Final = Struct(">QQ")  # milliseconds and sequence

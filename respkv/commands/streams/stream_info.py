@@ -8,18 +8,18 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command, run_subcommand
 from respkv.commands.streams.stream_groups import lag, no_such_group
 from respkv.commands.streams.stream_ids import format_id
 from respkv.commands.streams.streams import entry_replies, entry_reply, first_id
+from respkv.constants.version import version_number
 from respkv.keyspace.collections.streams import Consumer, Group, Pending, StreamValue
 from respkv.keyspace.db import Db
-from respkv.reply import Reply
-from respkv.reply_limit import Meter
-from respkv.version import version_number
+from respkv.replies import errors
+from respkv.replies.reply import Reply
+from respkv.replies.reply_limit import Meter
 
 _DEFAULT_COUNT = 10
 _NACKED_COUNT_SINCE = version_number("8.8.0")  # some clients of earlier versions reject a field that they do not know

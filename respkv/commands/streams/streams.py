@@ -9,7 +9,6 @@ from typing import Final
 
 import msgspec
 
-from respkv import errors
 from respkv.commands.core.args import integer, integer_or_error, parse_timeout_ms
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import LAST_ITEM, ItemRanges
@@ -28,8 +27,9 @@ from respkv.keyspace.collections.rows import ID_MIN
 from respkv.keyspace.collections.streams import ID_MAX, Entry, StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STREAM
-from respkv.reply import NULL_ARRAY, OK, PairMap, Reply
-from respkv.reply_limit import ELEMENT_BYTES, Meter, check_readable
+from respkv.replies import errors
+from respkv.replies.reply import NULL_ARRAY, OK, PairMap, Reply
+from respkv.replies.reply_limit import ELEMENT_BYTES, Meter, check_readable
 
 _NODES_MAX: Final = 100
 _ENTRY_BYTES: Final = 3 * ELEMENT_BYTES  # an entry in a reply: its array, its id and the array of its fields

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
 
-from respkv import errors
 from respkv.commands.core.args import integer, integer_or_error, wrap64
 from respkv.commands.core.context import VALUE_BYTES_MAX, Context
 from respkv.commands.core.reads import StringParts
@@ -17,7 +16,8 @@ from respkv.commands.strings.bits import bit_offset
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STRING
 from respkv.keyspace.suspension import checked
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 
 _BAD_TYPE: Final = "Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
 _SPAN_BYTES: Final = 9  # the number of bytes that a 64-bit field can span

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable
 from functools import partial, reduce
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.args import integer, integer_or_error, wrap64
 from respkv.commands.core.context import VALUE_BYTES_MAX, Context
 from respkv.commands.core.reads import STRING_LENGTH, StringParts
@@ -20,7 +19,8 @@ from respkv.fileio.checksum import adler32
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import GENERIC, STRING
 from respkv.keyspace.suspension import Check
-from respkv.reply import Reply
+from respkv.replies import errors
+from respkv.replies.reply import Reply
 
 _CHUNK_BYTES: Final = 1 << 18
 _READ_BYTES: Final = 4 << 20

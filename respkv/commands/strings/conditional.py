@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import GENERIC
 from respkv.keyspace.values import STRING
-from respkv.reply import Reply
+from respkv.replies import errors
+from respkv.replies.reply import Reply
 
 CONDITIONS: Final = frozenset((b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"))
 SYNTAX: Final = "IFEQ ifeq-value@8.4.0 | IFNE ifne-value@8.4.0 | IFDEQ ifdeq-digest@8.4.0 | IFDNE ifdne-digest@8.4.0"

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core import longdouble
 from respkv.commands.core.args import INT_MAX, INT_MIN, integer_or_error
 from respkv.commands.core.context import Context
@@ -18,7 +17,8 @@ from respkv.commands.core.table import command
 from respkv.commands.strings.strings import EXPIRE_OPTIONS, Options
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.events import GENERIC, STRING
-from respkv.reply import Decimal, Reply
+from respkv.replies import errors
+from respkv.replies.reply import Decimal, Reply
 
 _WITH_TEXT: Final = frozenset((*EXPIRE_OPTIONS, b"BYINT", b"BYFLOAT", b"LBOUND", b"UBOUND"))
 _EXCLUSIVE: Final = (

@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
-from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import STRING_LENGTH, StringParts
@@ -13,7 +12,8 @@ from respkv.commands.core.table import command
 from respkv.commands.strings.lcs import Match, length, matches
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STRING
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 
 _CELL_BYTES = 4  # the cell size of Redis's LCS table, which limits the length of the strings
 

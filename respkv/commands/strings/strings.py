@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core import longdouble
 from respkv.commands.core.args import INT32_MAX, INT_MAX, INT_MIN, at_least, expire_at, integer
 from respkv.commands.core.context import Context
@@ -24,7 +23,8 @@ from respkv.commands.strings.conditional import SYNTAX as COMPARED
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.events import GENERIC, STRING
 from respkv.keyspace.suspension import checked
-from respkv.reply import OK, Reply
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply
 
 # Maps each expiry option to its unit in ms and whether it is relative to now.
 EXPIRE_OPTIONS = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False), b"PXAT": (1, False)}

@@ -8,7 +8,6 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.args import double, integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import NAMED_MEMBERS
@@ -16,14 +15,15 @@ from respkv.commands.core.results import store
 from respkv.commands.core.table import KeySpec, command
 from respkv.commands.zsets.geo_areas import Area, Match
 from respkv.commands.zsets.sorted_sets import zadd
+from respkv.constants.version import version_number
 from respkv.keyspace import geohash
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.geohash import LATITUDE_MAX, LONGITUDE_MAX, Box, Circle, Degrees, Point, Polygon, Shape
 from respkv.keyspace.suspension import CHUNK_ITEMS, checked
-from respkv.reply import NULL_ARRAY, Decimal, Reply, RespError
-from respkv.reply_limit import Meter
-from respkv.version import version_number
+from respkv.replies import errors
+from respkv.replies.reply import NULL_ARRAY, Decimal, Reply, RespError
+from respkv.replies.reply_limit import Meter
 
 _METRES: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _METRES_MAX: Final = 1e9  # exceeds any distance on Earth

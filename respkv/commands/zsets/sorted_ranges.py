@@ -14,7 +14,6 @@ from typing import Final
 
 import msgspec
 
-from respkv import errors
 from respkv.commands.core.args import integer, strtod
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import ItemRanges
@@ -22,8 +21,9 @@ from respkv.commands.core.results import notify_removal, store
 from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
-from respkv.reply import Pairs, Reply
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.reply import Pairs, Reply
+from respkv.replies.reply_limit import Meter
 
 Bound = tuple[float | None, bytes] | None
 """A boundary between the members of a sorted set, given as the smallest possible (score, member name) after it.

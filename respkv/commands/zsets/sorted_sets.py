@@ -11,20 +11,20 @@ from functools import partial
 from math import isnan
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.args import at_least, double, pop_count
 from respkv.commands.core.context import Context
 from respkv.commands.core.members import random_members, scan_members
 from respkv.commands.core.reads import FIRST_ITEM, LAST_ITEM, NAMED_MEMBERS, ONE_MEMBER, Members
 from respkv.commands.core.results import notify_removal
 from respkv.commands.core.table import command, counted_keys
-from respkv.doubles import short_double
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SORTED_SET
-from respkv.reply import NULL_ARRAY, Pairs, Reply
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.doubles import short_double
+from respkv.replies.reply import NULL_ARRAY, Pairs, Reply
+from respkv.replies.reply_limit import Meter
 
 _OPTIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
 

@@ -12,7 +12,6 @@ from math import isnan
 from operator import add
 from typing import Final, NamedTuple
 
-from respkv import errors
 from respkv.commands.core.args import at_least, double, integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.members import count_common
@@ -23,8 +22,9 @@ from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import in_chunks
-from respkv.reply import Pairs, Reply, RespError
-from respkv.reply_limit import Meter
+from respkv.replies import errors
+from respkv.replies.reply import Pairs, Reply, RespError
+from respkv.replies.reply_limit import Meter
 
 Source = SetValue | SortedSetValue
 Aggregate = Callable[[float, float], float]

@@ -27,7 +27,7 @@ from respkv.cluster.reports import ReportView
 from respkv.control.system_record import SystemRecordClient
 from respkv.keyspace.system import CLUSTER_MAP, NONE, SystemRecord
 from respkv.raft.journal import Journal
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.handle import ShardHandle
 
 if TYPE_CHECKING:

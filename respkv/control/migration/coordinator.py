@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from respkv.cluster.map import ClusterMap, Migration
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import ReportView
+from respkv.constants.tunables import Tunables
 from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.index_wait import IndexWait
 from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, affected_shards
@@ -30,7 +31,7 @@ from respkv.control.planning import steps
 from respkv.control.planning.migration import after_handover, source_report
 from respkv.keyspace.system import SystemRecord
 from respkv.peers.messenger import Announced, Messenger
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.handover import Handover, hand_over
@@ -38,7 +39,6 @@ from respkv.shard.migration.mover import Move
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.protocol.migration import not_caught_up
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 

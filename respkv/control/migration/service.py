@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from respkv.cluster.map import Change, ClusterMap, Migration
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ShardReport
+from respkv.constants.tunables import Tunables
 from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.coordinator import HandoverCoordinator, move_of
 from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, Send
@@ -32,7 +33,6 @@ from respkv.shard.replica.repair import Repair
 from respkv.shard.replica.replica import Replica
 from respkv.shard.state.indexes import Indexes
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 

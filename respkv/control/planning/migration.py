@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from respkv.cluster.map import Change, ClusterMap, Migration, Transfer
 from respkv.cluster.reports import ReportView, ShardReport
 from respkv.cluster.topology import Topology
-from respkv.printable import counted
+from respkv.text.printable import counted
 
 
 def pending_transfers(cluster_map: ClusterMap) -> list[Transfer]:

@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.pages import PAGE_BYTES, Page
 from respkv.keyspace.collections.tree import Root, TreeNode
-from respkv.tunables import Tunables
 
 SLICE_BYTES: Final = 1 << 19
 """The amount of memory to free in one step, which takes up to a millisecond."""

@@ -14,7 +14,7 @@ from respkv.keyspace.collections.pages import earliest
 from respkv.keyspace.collections.tree import Root, TreeNode, count_items
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.values import HASH, ReadNeedsLog
-from respkv.reply_limit import Meter
+from respkv.replies.reply_limit import Meter
 
 _PAGE_COST: Final = 50  # visiting and writing a page costs as much as examining this many fields
 

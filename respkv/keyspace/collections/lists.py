@@ -15,7 +15,7 @@ from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.collections.tree import Path, Root, count_items
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.values import LIST
-from respkv.reply_limit import Meter
+from respkv.replies.reply_limit import Meter
 
 _REBUILD_RATIO: Final = 64  # a trim that keeps less than 1/64 of a list rebuilds it, which loads all that it keeps
 _SPLICE_GAP_MAX: Final = 16  # items at most this far apart are removed with one splice

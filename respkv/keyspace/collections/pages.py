@@ -12,10 +12,10 @@ from typing import Any, Final, Self, TypeVar
 
 import msgspec
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.suspension import Check
 from respkv.storage.delta import EXPIRY_MAX, flagged
 from respkv.storage.record import Record, make_record
-from respkv.tunables import Tunables
 
 _JOINED_ITEMS: Final = 64
 """A page with fewer items is merged into its left sibling."""

@@ -18,7 +18,7 @@ from respkv.keyspace.collections.tree import Root, count_items, items_before
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.suspension import CHUNK_ITEMS, sorted_in_chunks
 from respkv.keyspace.values import SORTED_SET
-from respkv.reply_limit import Meter
+from respkv.replies.reply_limit import Meter
 
 _REBUILD_RATIO: Final = 4  # a removal that keeps less than 1/4 of a sorted set rebuilds it, and reads only that part
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, compress, filterfalse, islice
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.field_pages import Fields
@@ -22,9 +23,8 @@ from respkv.keyspace.collections.pages import Bound, Page
 from respkv.keyspace.collections.tree import Path, Root, TreeNode, count_items
 from respkv.keyspace.suspension import CHUNK_ITEMS, Check, in_chunks
 from respkv.keyspace.values import TREE_FLAG
-from respkv.reply_limit import Meter
+from respkv.replies.reply_limit import Meter
 from respkv.storage.batch import Batch
-from respkv.tunables import Tunables
 
 LOOKUPS_PER_CHECK: Final = 16
 """The number of tree lookups between two checks for whether to suspend a slow command. A check reads the clock."""

@@ -22,7 +22,7 @@ from respkv.keyspace.rdb import modules
 from respkv.keyspace.rdb.modules import BadModuleValue, field
 from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge, encode_length, encode_string
 from respkv.keyspace.values import JSON
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 
 _TYPE_NAME: Final = DATA_TYPES[JSON].name
 _ID: Final = encode_length(modules.id_of(_TYPE_NAME, 3))

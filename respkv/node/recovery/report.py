@@ -9,7 +9,7 @@ from typing import Final
 from respkv.node.recovery.plan import RecoveryPlan, kept_losses, last_replicas, newest_map
 from respkv.node.recovery.slot_state import Ranges, slots_in
 from respkv.node.recovery.survey import ReplicaSummary, Survivor
-from respkv.printable import counted
+from respkv.text.printable import counted
 
 _RANGES_SHOWN: Final = 8
 

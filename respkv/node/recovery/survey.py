@@ -15,7 +15,6 @@ from respkv.node.identity import manifest
 from respkv.node.identity.manifest import Manifest, WrongDirectory
 from respkv.node.recovery.corrupt_replicas import Loss, assess
 from respkv.node.recovery.slot_state import SlotState, SlotSummary, open_data
-from respkv.printable import printable
 from respkv.raft import identity, journal_reader
 from respkv.raft.configuration import UNKNOWN, ConfigurationHistory, Indexed
 from respkv.raft.log import ShardLog, VoterStatus
@@ -24,6 +23,7 @@ from respkv.server.auth.users_file import has_stored_users
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.store import read_configuration
 from respkv.storage.errors import Damaged
+from respkv.text.printable import printable
 
 
 class ReplicaSummary(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,8 +14,7 @@ from typing import Any, Final
 
 from lark import Lark, Token, Transformer, UnexpectedInput, v_args
 
-from respkv import errors
-from respkv.printable import printable
+from respkv.replies import errors
 from respkv.search.aggregate.batches import Batch, NotVectorized, is_numeric
 from respkv.search.aggregate.functions import FUNCTIONS, OPERATORS, call_on_arrays
 from respkv.search.aggregate.limits import (
@@ -28,6 +27,7 @@ from respkv.search.aggregate.limits import (
 from respkv.search.aggregate.values import Properties, Value, size_bytes
 from respkv.search.arrays import Array, np
 from respkv.search.words import unsupported
+from respkv.text.printable import printable
 
 # The text is decoded as Latin-1, so that any bytes can appear in names and strings.
 _GRAMMAR: Final = r"""

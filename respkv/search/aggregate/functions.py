@@ -10,15 +10,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from respkv import errors
 from respkv.keyspace import geohash
 from respkv.keyspace.suspension import Check
-from respkv.printable import printable
+from respkv.replies import errors
 from respkv.search.aggregate.batches import NotVectorized, is_numeric
 from respkv.search.aggregate.dates import CALENDAR, TIMESTAMP_MAX, format_time, parse_time
 from respkv.search.aggregate.limits import ROWS_MAX, STRING_BYTES_MAX, exceeded
 from respkv.search.aggregate.values import Value, rank_of, to_number, to_text
 from respkv.search.arrays import Array, chunks, np
+from respkv.text.printable import printable
 
 _FORMAT_ARGUMENTS_MAX: Final = 32
 _CALLS_PER_CHECK: Final = 2000

@@ -9,8 +9,8 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from respkv import errors
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 
 if TYPE_CHECKING:
     from respkv.keyspace.suspension import Check

@@ -6,9 +6,9 @@ from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter
 
-from respkv import errors
 from respkv.keyspace.suspension import Check, checked, sorted_in_chunks
-from respkv.reply import ByProtocol, Reply
+from respkv.replies import errors
+from respkv.replies.reply import ByProtocol, Reply
 from respkv.search.aggregate.groups import Groups
 from respkv.search.aggregate.limits import Budget
 from respkv.search.aggregate.request import Request

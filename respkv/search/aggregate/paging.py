@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from respkv.keyspace.suspension import Check, map_in_chunks
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.search.aggregate.groups import PartialGroup
 from respkv.search.aggregate.merge import final_rows, rows_reply
 from respkv.search.aggregate.request import Request

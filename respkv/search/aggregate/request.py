@@ -6,8 +6,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
-from respkv import errors
-from respkv.printable import printable
+from respkv.replies import errors
 from respkv.search.aggregate.expressions import ExpressionParser
 from respkv.search.aggregate.limits import (
     ARGUMENTS_MAX,
@@ -37,6 +36,7 @@ from respkv.search.index.scoring import uses_terms
 from respkv.search.query.parser import parse_query, read_dialect, read_params
 from respkv.search.query.tree import Nearest, Query
 from respkv.search.words import Words, unsupported
+from respkv.text.printable import printable
 
 _SORT_KEYS_MAX: Final = 8
 _CACHED_BYTES_MAX: Final = 512

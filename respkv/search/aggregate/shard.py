@@ -18,10 +18,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec import UNSET
 
-from respkv import errors
 from respkv.documents.paths import compile_path
 from respkv.keyspace.suspension import sorted_in_chunks
-from respkv.printable import printable
+from respkv.replies import errors
 from respkv.search.aggregate.batches import Batch, NotVectorized, is_numeric
 from respkv.search.aggregate.groups import Groups, PartialGroup
 from respkv.search.aggregate.limits import Budget
@@ -46,6 +45,7 @@ from respkv.search.index.ordering import Order
 from respkv.search.index.scoring import Evidence, Statistics
 from respkv.search.loading import ARRAYS_DIALECT, load, load_all, printer_for
 from respkv.search.schema import AnyField, Definition, GeoField, NumericField, TagField
+from respkv.text.printable import printable
 
 if TYPE_CHECKING:
     from respkv.search.view import View

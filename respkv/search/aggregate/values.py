@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable
 from typing import Any, Final
 
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 
 Scalar = float | bytes | None
 Value = Scalar | tuple[Scalar, ...]

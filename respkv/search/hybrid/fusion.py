@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check, sorted_in_chunks
-from respkv.reply import Reply, Simple
+from respkv.replies.reply import Reply, Simple
 from respkv.search import aggregate, searching
 from respkv.search.aggregate.merge import final_rows
 from respkv.search.aggregate.steps import Arrange, Row, Step

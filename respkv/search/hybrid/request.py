@@ -7,7 +7,8 @@ from typing import Any, Final
 
 from msgspec.structs import astuple
 
-from respkv import errors
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.replies import errors
 from respkv.search import searching
 from respkv.search.aggregate.limits import ARGUMENTS_MAX, exceeded
 from respkv.search.aggregate.request import StepParser, resolve
@@ -17,7 +18,6 @@ from respkv.search.index.scoring import Statistics
 from respkv.search.query import tree
 from respkv.search.query.parser import parse_query, read_params
 from respkv.search.words import Words, unsupported
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 WINDOW_MAX: Final = 4000  # a shard's hits of both subqueries, with its contenders, must fit into one aggregation
 DIALECT: Final = 2

@@ -12,7 +12,6 @@ from pyroaring import BitMap
 
 from respkv.documents.paths import compile_path
 from respkv.keyspace.suspension import Check
-from respkv.printable import printable
 from respkv.search.arrays import Array, np, to_array
 from respkv.search.index import exporting, ordering, scoring
 from respkv.search.index.column import Column
@@ -32,6 +31,7 @@ from respkv.search.index.text import TextIndex
 from respkv.search.jobs import Compute, compute_inline
 from respkv.search.query.tree import Query
 from respkv.search.schema import AnyField, Definition, GeoField, NumericField, TagField, TextField, VectorField
+from respkv.text.printable import printable
 
 Entry = dict[int, Analyzed]
 """The fields that a document has, by their position in the definition. SCORE_FIELD has the position -1."""

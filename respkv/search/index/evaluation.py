@@ -14,10 +14,9 @@ from typing import Final, TypeVar
 
 from pyroaring import BitMap
 
-from respkv import errors
 from respkv.keyspace.suspension import Check
-from respkv.printable import printable
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.extraction import encode, fold
 from respkv.search.index.fields import FieldIndex, TagIndex, VectorIndex
@@ -30,6 +29,7 @@ from respkv.search.index.scoring import CONSTANT, DEFAULT_SCORER
 from respkv.search.index.terms import SCOPED, STEM, Lookups
 from respkv.search.index.text import EMPTY, TextIndex
 from respkv.search.query import tree
+from respkv.text.printable import printable
 
 EXPANSIONS_MAX: Final = 10_000
 """The most terms that the prefixes, wildcards and fuzzy words of a query may match in the TEXT fields of one shard."""

@@ -6,12 +6,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from respkv import errors
-from respkv.printable import printable
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.search.query import tree
 from respkv.search.query.grammar import parse_number
 from respkv.search.words import unsupported
+from respkv.text.printable import printable
 
 Attribute = tuple[str, str]
 """A name without its `$`, and a value with its parameter substituted."""

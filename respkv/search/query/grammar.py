@@ -26,9 +26,9 @@ from typing import Any, Final
 
 import msgspec
 
-from respkv import errors
-from respkv.printable import printable
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
+from respkv.text.printable import printable
 
 TOKENS_MAX: Final = 4096
 _CACHED_CHARACTERS_MAX: Final = 1024

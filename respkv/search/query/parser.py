@@ -9,14 +9,14 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from respkv import errors
-from respkv.printable import printable
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.search.query import tree
 from respkv.search.query.attributes import Attribute, with_attributes
 from respkv.search.query.grammar import NAMES, TAG_PARTS, Token, Tree, parse_number, parse_tree, syntax_error, unescape
 from respkv.search.query.tree import Query
 from respkv.search.words import Words, unsupported
+from respkv.text.printable import printable
 
 __all__ = ["parse_number", "parse_query", "read_dialect", "read_geo_filter", "read_params"]
 

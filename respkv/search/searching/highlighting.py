@@ -15,11 +15,11 @@ from heapq import nlargest
 from itertools import chain
 from typing import Final, NamedTuple
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.suspension import CHUNK_ITEMS, Check, in_chunks, sorted_in_chunks
 from respkv.search.index.language import WORD, Language
 from respkv.search.searching import limits
 from respkv.search.words import Words
-from respkv.tunables import Tunables
 
 _GAP_WORDS_MAX: Final = 8  # between the positions of two matches of one fragment
 _WORD_BYTES: Final = 6  # converts LEN, which is in words

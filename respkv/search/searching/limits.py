@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from respkv import errors
-from respkv.reply import RespError
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 
 ARGUMENTS_MAX: Final = 50_000
 FIELDS_MAX: Final = 1000  # in RETURN, in INFIELDS, and in HIGHLIGHT and SUMMARIZE

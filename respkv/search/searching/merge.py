@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from heapq import nlargest
 from operator import attrgetter
 
-from respkv import errors
 from respkv.keyspace.suspension import Check, checked, sorted_in_chunks
-from respkv.reply import ByProtocol, Reply, Simple
+from respkv.replies import errors
+from respkv.replies.reply import ByProtocol, Reply, Simple
 from respkv.search.excerpt import Excerpt
 from respkv.search.index import scoring
 from respkv.search.query.tree import Nearest, has_words

@@ -16,9 +16,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from respkv import errors
 from respkv.keyspace.suspension import Check, in_chunks
-from respkv.reply import Reply
+from respkv.replies import errors
+from respkv.replies.reply import Reply
 from respkv.search.excerpt import Excerpt
 from respkv.search.index import scoring
 from respkv.search.searching import limits, merge

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from respkv import errors
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.replies import errors
 from respkv.search.declaring import read_language
 from respkv.search.excerpt import Excerpt
 from respkv.search.index.scoring import DEFAULT_SCORER, Statistics, uses_terms
@@ -14,7 +15,6 @@ from respkv.search.query.tree import Circle, Everything, Query, Range
 from respkv.search.searching.highlighting import Markup
 from respkv.search.searching.limits import ARGUMENTS_MAX, FILTERS_MAX, check_fields, exceeded
 from respkv.search.words import Words, unsupported
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _UNSUPPORTED: Final = frozenset(
     b"BM25STD_TANH_FACTOR EXPANDER EXPLAINSCORE PAYLOAD WITHCURSOR WITHPAYLOADS WITHRAWIDS".split()

@@ -8,9 +8,9 @@ from typing import Any, Final
 import msgspec
 from pyroaring import BitMap
 
-from respkv import errors
 from respkv.documents.paths import compile_path
 from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
+from respkv.replies import errors
 from respkv.search.aggregate.steps import KEY
 from respkv.search.aggregate.values import to_text
 from respkv.search.index.ordering import Order

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-from respkv import errors
 from respkv.acl.denials import AUTH, CERTIFICATE, Denials, Entry
 from respkv.acl.selector import CHANNEL, COMMAND, DATABASE, KEY, Denial
 from respkv.acl.user import DEFAULT, User
 from respkv.commands.core.table import Spec
 from respkv.config import Config
 from respkv.config.live import Live
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.server.auth.certificates import names_in_certificate
 from respkv.server.auth.in_force import UsersInForce, is_local
 from respkv.server.auth.passwords import RecentPasswords

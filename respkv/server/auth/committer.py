@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import structlog
 
-from respkv.reply import OK, Reply
+from respkv.replies.reply import OK, Reply
 from respkv.server.auth.digest_file import DigestFile, State
 from respkv.server.auth.in_force import UsersInForce
 from respkv.system.threads import Worker

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from respkv import errors
 from respkv.acl.record import record_line
 from respkv.acl.user import DEFAULT, User
 from respkv.acl.users import Users
 from respkv.net.schema import Message
+from respkv.replies import errors
 
 USERS_CONFIGURED: Final = 43
 

@@ -19,15 +19,15 @@ import structlog
 from respkv.acl.record import repaired
 from respkv.acl.user import DEFAULT, User, default_user
 from respkv.acl.users import Users, UsersError
-from respkv.address import is_loopback
 from respkv.config import Config
 from respkv.config.advice import overridden_warning
 from respkv.config.live import Live
 from respkv.keyspace.system import NONE, SystemRecord
-from respkv.log import audit_log
+from respkv.reporting.log import audit_log
 from respkv.server.auth.configured import REQUIREPASS, ConfiguredUsers
 from respkv.server.auth.digest_file import State, differing
 from respkv.server.auth.edits import Edits
+from respkv.text.address import is_loopback
 
 log = structlog.get_logger()
 

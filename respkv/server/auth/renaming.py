@@ -12,10 +12,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.table import COMMANDS, Spec, all_specs, find
 from respkv.config import ConfigError
 from respkv.config.typed import unquote
+from respkv.replies import errors
 
 Renamed = Mapping[bytes, bytes]
 """Maps a lower-case name, as a client sends it, to the original command name, or to b"" if that name is disabled."""

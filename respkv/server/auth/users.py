@@ -34,18 +34,18 @@ from typing import Any, Final
 
 import structlog
 
-from respkv import errors
 from respkv.acl.users import Users
 from respkv.cluster.map import ClusterMap
 from respkv.commands.core.table import Growth
 from respkv.control.system_record import SystemRecordClient
-from respkv.errors import KnownError
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.system import NONE, USERS, SystemRecord, system_key
 from respkv.net.schema import Count, Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
-from respkv.reply import OK, Reply, RespError
+from respkv.replies import errors
+from respkv.replies.errors import KnownError
+from respkv.replies.reply import OK, Reply, RespError
 from respkv.server.auth import first_change
 from respkv.server.auth.access import Access
 from respkv.server.auth.committer import EditCommitter

@@ -16,10 +16,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from respkv import errors
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.server.clients.registry import ClientRegistry
 from respkv.shard.protocol.backup import ArchiverReport
 from respkv.system.clock import Clock

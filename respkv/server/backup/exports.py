@@ -26,15 +26,15 @@ from typing import Final
 import msgspec
 import structlog
 
-from respkv import errors
 from respkv.admin.transfer.child_request import ChildRequest
-from respkv.reply import Encoded
+from respkv.constants.tunables import Tunables
+from respkv.replies import errors
+from respkv.replies.reply import Encoded
 from respkv.server.clients.connection import Connection
 from respkv.shard.pipeline.callers import OnReply
 from respkv.system import launch
 from respkv.system.clock import Clock
 from respkv.system.threads import Worker
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from respkv.cluster.map_store import MapStore
 from respkv.raft.log import Entry
-from respkv.reply import Reply, RespError
+from respkv.replies.reply import Reply, RespError
 from respkv.server.backup.archivers import Archivers
 from respkv.shard.pipeline.callers import awaited
 from respkv.shard.protocol.backup import LogPage, SnapshotInfo

@@ -11,10 +11,10 @@ import asyncio
 from collections.abc import Callable, Sequence, Sized
 from typing import Final
 
-from respkv import errors
 from respkv.config.live import Live
 from respkv.net.pending import PENDING_MIN, PendingConnections
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.resp.encoder import encode
 from respkv.server.session.session import Session
 from respkv.system.clock import Clock

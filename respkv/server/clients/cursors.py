@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from respkv import errors
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
+from respkv.replies import errors
 
 if TYPE_CHECKING:
     from respkv.search.aggregate.paging import Pages

@@ -22,7 +22,7 @@ from respkv.config.live import Live
 from respkv.net.schema import BadMessage, Count, Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
-from respkv.reply import Encoded, RespError
+from respkv.replies.reply import Encoded, RespError
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
 from respkv.shard.pipeline.callers import OnReply

@@ -19,9 +19,9 @@ from typing import Final, Protocol
 
 import structlog
 
-from respkv.reply_limit import ALLOWANCE_BYTES
+from respkv.constants.tunables import DEFAULT_TUNABLES
+from respkv.replies.reply_limit import ALLOWANCE_BYTES
 from respkv.server.session.session import Session
-from respkv.tunables import DEFAULT_TUNABLES
 
 log = structlog.get_logger()
 

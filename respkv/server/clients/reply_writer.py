@@ -43,7 +43,7 @@ class ReplyWriter:
     Attributes:
         queued: the data to write, in order. Whoever appends to it directly must ensure that an iteration follows.
         output_bytes_max: the hard limit of `client-output-buffer-limit normal`; 0 means no limit.
-        short_doubles: replies must be encoded with short doubles (`respkv.doubles`).
+        short_doubles: replies must be encoded with short doubles (`respkv.replies.doubles`).
         memory: limits the total size of the replies that have not been sent to their clients.
         watchers: each is called whenever `queued` has been written, until it returns true.
     """

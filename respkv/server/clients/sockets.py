@@ -8,8 +8,8 @@ import socket
 from functools import lru_cache
 from typing import Any, Final
 
-from respkv.address import HostPort, is_loopback
 from respkv.system import platform
+from respkv.text.address import HostPort, is_loopback
 
 _KEEPIDLE_S_MAX: Final = 32_767  # the kernel rejects larger values
 _is_loopback_cached: Final = lru_cache(256)(is_loopback)  # parsing is a tenth of the cost of a connection

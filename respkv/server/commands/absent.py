@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from respkv import errors
 from respkv.commands.core.table import KeySpec, command
-from respkv.reply import OK, Reply, RespError, Verbatim
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply, RespError, Verbatim
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.debugger import no_debugger
 from respkv.server.identity.reported_version import ReportedVersion

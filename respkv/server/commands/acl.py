@@ -13,7 +13,6 @@ from pathlib import Path
 
 import structlog
 
-from respkv import errors
 from respkv.acl.catalog import known_specs
 from respkv.acl.selector import COMMAND, DATABASE, KEY, Selector
 from respkv.acl.user import DEFAULT
@@ -22,7 +21,8 @@ from respkv.commands.core.args import integer
 from respkv.commands.core.table import CATEGORIES, command, resolve
 from respkv.config.live import Live
 from respkv.fileio.disk import replace_file
-from respkv.reply import OK, OrderedSet, Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import OK, OrderedSet, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.renaming import RenamedCommands, original
 from respkv.server.auth.users import SharedUsers

@@ -11,13 +11,13 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.config.live import Live
 from respkv.peers.peers import Peers
 from respkv.raft.journal import Journal
-from respkv.reply import OK, Reply, Simple
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply, Simple
 from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.erasure.erasures import Erasures

@@ -6,10 +6,10 @@ import os
 from collections.abc import Iterable
 from functools import partial
 
-from respkv import errors
 from respkv.commands.core.args import INT_MAX, at_least, integer, integer_or_error, parse_timeout_ms
 from respkv.commands.core.table import command
-from respkv.reply import OK, Reply, Verbatim
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply, Verbatim
 from respkv.server.auth.access import Access
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.buffers import Buffers

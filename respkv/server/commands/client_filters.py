@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import filterfalse
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.args import integer_or_error
+from respkv.replies import errors
 from respkv.server.auth.access import Access
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.registry import ClientRegistry

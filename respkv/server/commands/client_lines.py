@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import compress
 
 from respkv.keyspace.system import client_key
-from respkv.printable import printable
 from respkv.server.clients.buffers import Buffers
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.registry import ClientRegistry
@@ -13,6 +12,7 @@ from respkv.server.routing import SlotRouter
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.transaction import Watched
+from respkv.text.printable import printable
 
 
 def client_line(clients: ClientRegistry, router: SlotRouter, connection: Connection, command: str) -> bytes:

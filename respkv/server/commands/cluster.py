@@ -17,13 +17,13 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from respkv import errors
 from respkv.cluster.topology import Node, Shard
 from respkv.commands.core.table import command
 from respkv.control.membership.changes import MembershipChanges
 from respkv.keyspace.hash_slot import SLOTS
 from respkv.peers.peers import Peers
-from respkv.reply import OK, Reply, Simple, Verbatim
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply, Simple, Verbatim
 from respkv.server.commands.cluster_failures import failed_nodes
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call

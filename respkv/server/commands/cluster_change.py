@@ -13,18 +13,18 @@ from functools import partial
 
 import msgspec
 
-from respkv import errors
 from respkv.cluster.topology import Node
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.config.values import HOST, NODE_ID, Parser
+from respkv.constants.tunables import Tunables
 from respkv.control.membership.changes import MembershipChanges
 from respkv.control.planning import planner, shard_planner
 from respkv.control.planning.planner import Decision, Request
-from respkv.log import audit_log
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
+from respkv.reporting.log import audit_log
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.tunables import Tunables
 
 _WORDS_MAX = 128
 _WORD_BYTES_MAX = 255

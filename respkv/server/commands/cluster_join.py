@@ -9,8 +9,6 @@ import hmac
 
 import msgspec
 
-from respkv import errors
-from respkv.address import is_loopback
 from respkv.cluster.join import REQUEST_BYTES_MAX, JoinRequest, sign_request, sign_response
 from respkv.cluster.map import OLDEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
@@ -19,13 +17,15 @@ from respkv.config import Config, ConfigError
 from respkv.config.guessable import GUESSABLE, is_example_secret, weakness
 from respkv.config.live import Live
 from respkv.control.membership.changes import MembershipChanges
-from respkv.log import audit_log
 from respkv.net.schema import OLDEST_PROTOCOL
 from respkv.peers.admission import outdated_reason
 from respkv.peers.peers import Peers
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
+from respkv.reporting.log import audit_log
 from respkv.server.auth.access import Access
 from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.text.address import is_loopback
 
 
 @command(

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.table import command, resolve
+from respkv.replies import errors
 from respkv.server.auth.access import Access
 from respkv.server.clients.relay import Relay
 from respkv.server.dispatch.call import LATER, Call, Later

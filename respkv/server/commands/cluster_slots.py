@@ -7,12 +7,12 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
-from respkv import errors
 from respkv.commands.core.args import at_least, integer
 from respkv.commands.core.table import command
 from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.keys import Keys
-from respkv.reply import Reply
+from respkv.replies import errors
+from respkv.replies.reply import Reply
 from respkv.server.dispatch.call import Call
 from respkv.server.routing import SlotRouter
 from respkv.shard.state.machine import Machine

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import msgspec
 
-from respkv import errors
 from respkv.commands.core.table import command
 from respkv.control.verification.verifier import Verifier
-from respkv.reply import OK, Reply
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply
 from respkv.server.dispatch.call import Call
 
 

@@ -11,7 +11,6 @@ from functools import partial
 
 import structlog
 
-from respkv import errors
 from respkv.acl.user import DEFAULT
 from respkv.acl.users import Users
 from respkv.commands.core.glob import matcher
@@ -20,7 +19,8 @@ from respkv.config import ConfigError
 from respkv.config.live import Live
 from respkv.config.redis import HIDDEN
 from respkv.fileio.disk import replace_file
-from respkv.reply import OK, Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import SharedUsers
 from respkv.server.commands.containers import container, declare_help

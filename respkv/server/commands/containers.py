@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from respkv import errors
 from respkv.commands.core.table import COMMANDS, command
-from respkv.reply import Reply, Simple
+from respkv.replies import errors
+from respkv.replies.reply import Reply, Simple
 from respkv.server.dispatch.call import Call
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.commands.search.headers import CheckAccess, with_header
-from respkv.reply import OK, Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply, RespError
 from respkv.server.clients.cursors import Cursor, Cursors
 from respkv.server.dispatch.cursor_query import next_page
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps

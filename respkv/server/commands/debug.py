@@ -20,7 +20,6 @@ from typing import Any, TypeVar
 
 import structlog
 
-from respkv import errors
 from respkv.commands.core.args import at_least, integer
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.commands.core.table import command
@@ -35,7 +34,8 @@ from respkv.keyspace.digest import digest, digest_of_value
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import check_keys, prefix_of
 from respkv.keyspace.values import STRING
-from respkv.reply import OK, BigNumber, Encoded, Reply, RespError, Simple, Verbatim
+from respkv.replies import errors
+from respkv.replies.reply import OK, BigNumber, Encoded, Reply, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode
 from respkv.server.commands.containers import help_reply
 from respkv.server.dispatch.call import LATER, Call, Later

@@ -8,19 +8,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache, partial
 
-from respkv import errors
 from respkv.commands.access import keys_and_access
 from respkv.commands.core import describe
 from respkv.commands.core.glob import matcher
 from respkv.commands.core.table import Spec, command, spec_keys
-from respkv.reply import Encoded, Reply
-from respkv.reply_limit import check_size, size_of
+from respkv.constants.tunables import Tunables
+from respkv.replies import errors
+from respkv.replies.reply import Encoded, Reply
+from respkv.replies.reply_limit import check_size, size_of
 from respkv.resp.encoder import encode
 from respkv.server.auth.renaming import RenamedCommands, callable_specs, named
 from respkv.server.commands.containers import declare_help
 from respkv.server.commands.modules import GROUP_BY_MODULE
 from respkv.server.dispatch.call import Call
-from respkv.tunables import Tunables
 
 _ORDER = "nondeterministic_output_order"
 

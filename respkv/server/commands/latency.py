@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from functools import partial
 
-from respkv import errors
 from respkv.commands.core.args import at_least
 from respkv.commands.core.table import Spec, command, find
 from respkv.config.live import Live
-from respkv.reply import OK, Reply, Verbatim
+from respkv.replies import errors
+from respkv.replies.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import Call
 from respkv.server.metrics.latency import graph, report

@@ -14,7 +14,7 @@ from respkv.commands.core.table import command
 from respkv.commands.keys import introspect  # noqa: F401 - declares MEMORY itself
 from respkv.keyspace.system import buckets_of
 from respkv.peers.peers import Peers
-from respkv.reply import OK, Reply, Verbatim
+from respkv.replies.reply import OK, Reply, Verbatim
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.containers import declare_help
 from respkv.server.dispatch.call import Call

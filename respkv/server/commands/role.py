@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Any
 
 from respkv.commands.core.table import command
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.server.dispatch.call import Call
 from respkv.server.identity.endpoints import Endpoints
 from respkv.server.routing import SlotRouter

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from respkv import errors
 from respkv.config import Config
+from respkv.replies import errors
 from respkv.server.session.session import Session
 
 

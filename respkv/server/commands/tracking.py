@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
-from respkv.reply import OK, OrderedSet, Reply
+from respkv.replies import errors
+from respkv.replies.reply import OK, OrderedSet, Reply
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.events.changes import Feed

@@ -20,11 +20,11 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from respkv import errors
 from respkv.commands.core.table import spec_keys
 from respkv.commands.waiting import Wait
 from respkv.keyspace.hash_slot import slot_of
-from respkv.reply import NULL_ARRAY, Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import Call

@@ -7,8 +7,8 @@ from typing import Final
 
 import structlog
 
-from respkv import errors
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD

@@ -29,16 +29,16 @@ from collections.abc import Callable, Sequence
 from typing import Final
 from zlib import crc32
 
-from respkv import errors
 from respkv.commands.core.args import scan_cursor
 from respkv.commands.core.fanout import KEYS, SCAN, FanOut, Part, SlotOf
 from respkv.commands.core.table import Spec
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.hash_slot import slot_of
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
-from respkv.tunables import Tunables
 
 _POSITIONS: Final = 1 << 42  # `respkv.keyspace.cursor` uses the lower bits of a cursor
 _TAGS: Final = 1 << 11  # with 53 bits in all, a cursor still fits into a JavaScript number

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from respkv import errors
 from respkv.commands.core.table import Spec
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.session.session import Session
 

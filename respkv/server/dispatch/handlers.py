@@ -22,8 +22,8 @@ from typing import Any, get_type_hints
 
 from respkv.commands.core.table import Spec, all_specs
 from respkv.config.live import Live
-from respkv.errors import KnownError
-from respkv.reply import Reply
+from respkv.replies.errors import KnownError
+from respkv.replies.reply import Reply
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import Call, Later
 from respkv.server.dispatch.multi_step import MultiStepCall

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from respkv import errors
 from respkv.commands.core.table import Spec, spec_keys
+from respkv.replies import errors
 from respkv.server.clients.connection import Connection
 from respkv.server.events.monitor import Monitors
 from respkv.server.events.tracking import Tracking

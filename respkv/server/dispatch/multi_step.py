@@ -18,8 +18,8 @@ from typing import Any, TypeVar
 
 from respkv.commands.core.fanout import Part
 from respkv.keyspace.suspension import Check, ReadTooSlow, Suspender
-from respkv.reply import Reply, RespError
-from respkv.reply_limit import Meter
+from respkv.replies.reply import Reply, RespError
+from respkv.replies.reply_limit import Meter
 from respkv.resp.encoder import LARGE_ITEMS
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.gate import Gate

@@ -18,7 +18,7 @@ from respkv.commands.core.fanout import FanOut, Part, with_count
 from respkv.commands.core.members import scan_options
 from respkv.keyspace.cursor import Cursor, slots_per_bucket
 from respkv.keyspace.hash_slot import SLOTS, slot_of
-from respkv.reply import Reply, RespError
+from respkv.replies.reply import Reply, RespError
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
 
 

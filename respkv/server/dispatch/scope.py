@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from respkv import errors
 from respkv.acl.user import User
 from respkv.commands.core.args import database, integer_or_error
 from respkv.commands.core.table import Spec
 from respkv.commands.keys.sort import indirect_key_option
 from respkv.config import Config
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 

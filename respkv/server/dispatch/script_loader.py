@@ -8,7 +8,7 @@ from functools import partial
 from hashlib import sha1
 from typing import Final
 
-from respkv.reply import Reply, RespError
+from respkv.replies.reply import Reply, RespError
 from respkv.server.events.follow_ups import Done
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle

@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
-from respkv import errors
 from respkv.commands.core.table import Spec
 from respkv.config.live import Live
 from respkv.keyspace.db import Db
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.renaming import RenamedCommands
 from respkv.server.dispatch.call import ScriptCall

@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from respkv import errors
 from respkv.commands.core.table import COMMANDS, Growth, Spec
 from respkv.keyspace.suspension import ReadTooSlow
 from respkv.keyspace.values import ColdRead, ReadNeedsLog
 from respkv.raft.timing import NEVER
-from respkv.reply import Reply, RespError
-from respkv.reply_limit import size_of
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
+from respkv.replies.reply_limit import size_of
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
 from respkv.shard.handle import ShardHandle

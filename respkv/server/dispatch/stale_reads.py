@@ -18,7 +18,7 @@ from respkv.cluster.reports import Report, ReportView
 from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.values import ColdRead, ReadNeedsLog
 from respkv.raft.timing import NEVER
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps

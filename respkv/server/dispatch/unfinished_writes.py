@@ -17,7 +17,7 @@ from typing import Final
 
 from respkv.commands.core.table import COMMANDS, Spec, resolve, spec_keys
 from respkv.keyspace.system import client_key
-from respkv.reply import Reply, RespError
+from respkv.replies.reply import Reply, RespError
 from respkv.server.clients.batches import commands_of
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import QueuedReplies

@@ -19,7 +19,7 @@ from respkv.keyspace.folding import has_value_deltas
 from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.system import BUCKETS, HIDDEN, PAGES_BUCKET, TIMERS_BUCKET, is_name, parse_page_key
 from respkv.keyspace.values import ColdRead
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.pipeline.callers import awaited, fetched
 from respkv.shard.protocol.operations import EXPIRE_OP, FOLD_OP, FOLD_TREE_OP, SWEEP_OP, growth_of
 from respkv.shard.replica.replica import Replica

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from hashlib import sha1
 from typing import Final
 
-from respkv.log import audit_log
-from respkv.reply import Reply, RespError
+from respkv.replies.reply import Reply, RespError
+from respkv.reporting.log import audit_log
 from respkv.server.events.flushes import flush_logger, identity
 from respkv.server.events.monitor import REDACTED
 from respkv.server.session.request import Request

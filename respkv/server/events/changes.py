@@ -27,13 +27,13 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from respkv.cluster.map import ClusterMap
+from respkv.constants.tunables import Tunables
 from respkv.peers.service import Service
 from respkv.server.events import settling
 from respkv.server.events.peer_messages import Changed, PeerMessages, ScriptRead
 from respkv.server.events.tracking import Tracking, node_of
 from respkv.shard.handle import ShardHandle
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
 LINGER_S: Final = 10.0
 

@@ -17,7 +17,7 @@ from itertools import chain
 from typing import cast
 
 from respkv.commands.core.table import Spec, find, resolve, spec_keys
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.resp.encoder import OK
 from respkv.server.clients.batches import PipelineBatch, commands_of
 from respkv.server.clients.connection import Connection

@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from respkv.commands.core.table import Spec
-from respkv.quoting import escaped
-from respkv.reply import Simple
+from respkv.replies.reply import Simple
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
 from respkv.server.events.outbox import Outbox
 from respkv.system.clock import Clock
+from respkv.text.quoting import escaped
 
 REDACTED: Final = b"(redacted)"
 

@@ -26,7 +26,7 @@ from typing import Final
 import structlog
 
 from respkv.config.limits import Limit
-from respkv.reply import Push
+from respkv.replies.reply import Push
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
 from respkv.shard.overload.budget import Budget

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import gather
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD

@@ -26,7 +26,7 @@ from typing import Final
 
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import client_key
-from respkv.reply import Push
+from respkv.replies.reply import Push
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
 from respkv.server.events.channels import INVALIDATION_CHANNEL

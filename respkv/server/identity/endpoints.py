@@ -14,8 +14,6 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from respkv import errors
-from respkv.address import IPV6_LOOPBACK, HostPort
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
@@ -23,8 +21,10 @@ from respkv.config.values import ANNOUNCED_LENGTH_MAX, ANNOUNCED_PATTERN
 from respkv.net.schema import Message
 from respkv.peers.messenger import Announced, Messenger
 from respkv.peers.service import Service
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.server.session.session import Session
+from respkv.text.address import IPV6_LOOPBACK, HostPort
 
 ANNOUNCE: Final = 61
 

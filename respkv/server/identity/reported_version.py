@@ -19,8 +19,8 @@ from respkv.cluster.map import FIRST_VERSION
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ReportView
 from respkv.config.live import Live
+from respkv.constants.version import REDIS_VERSION
 from respkv.control.planning.steps import with_agreed_redis_version
-from respkv.version import REDIS_VERSION
 
 log = structlog.get_logger()
 

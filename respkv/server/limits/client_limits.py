@@ -15,8 +15,8 @@ import structlog
 
 from respkv.config import Config
 from respkv.config.limits import Limit
+from respkv.constants.tunables import Tunables
 from respkv.server.clients.registry import ClientRegistry
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 

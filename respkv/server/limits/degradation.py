@@ -28,10 +28,10 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from respkv import errors
 from respkv.cluster.reports import Report, ReportView
 from respkv.commands.core.table import Growth
 from respkv.raft.group import Group
+from respkv.replies import errors
 from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.limits.eviction import Evictor
 from respkv.shard.pipeline.batching.admission import Resource, Restriction

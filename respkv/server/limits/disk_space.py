@@ -26,12 +26,12 @@ from typing import Final
 
 import structlog
 
-from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Live
 from respkv.fileio.disk import Disk
 from respkv.raft.group import Group
 from respkv.raft.spool import NO_SPACE
+from respkv.replies import errors
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batching.admission import Restriction
 from respkv.storage.engine import Maintenance

@@ -31,7 +31,6 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Config
 from respkv.keyspace.collections.dropped import DropTracker
@@ -41,7 +40,8 @@ from respkv.keyspace.victims import EMPTY_BYTES, KEY_BYTES, PAGE_BYTES, enough, 
 from respkv.net.schema import Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
-from respkv.reply import Reply
+from respkv.replies import errors
+from respkv.replies.reply import Reply
 from respkv.server.limits.data_limit import DataExceedsLimit, DataLimit, Exemption
 from respkv.server.limits.eviction_requests import Demand, EvictionRequest, Settings
 from respkv.server.limits.usage_limit import UsageLimit

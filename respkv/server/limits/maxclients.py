@@ -12,9 +12,9 @@ from typing import Final
 
 import structlog
 
-from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Config, Live
+from respkv.replies import errors
 from respkv.server.limits import fd_budget
 from respkv.shard.pipeline.batching.admission import Restriction
 from respkv.shard.replica.replica import Replica

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from respkv.constants.tunables import Tunables
 from respkv.server.clients.connection import Connection
 from respkv.server.limits.fairness import TimeSlices
 from respkv.server.session.subscriptions import Subscriptions
@@ -15,7 +16,6 @@ from respkv.server.session.transaction import ARGUMENT_BYTES, Transaction
 from respkv.shard.handle import ShardHandle, announce_stall
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
 STALL_S: Final = 10
 """How long the other replicas wait. Applying a million records takes a few seconds, and more on a loaded machine."""

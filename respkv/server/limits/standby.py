@@ -34,7 +34,7 @@ from respkv.fileio.disk import Disk
 from respkv.net.schema import Message
 from respkv.peers.messenger import Announced, Messenger
 from respkv.peers.service import Service
-from respkv.reply import Reply, RespError
+from respkv.replies.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.gate import Gate

@@ -23,7 +23,7 @@ from zlib import crc32
 from respkv.acl.user import User
 from respkv.admin.client_name import CLIENT_NAME
 from respkv.commands.core.table import Spec, all_specs, resolve, spec_keys
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.server.auth.renaming import Renamed, original
 from respkv.server.clients.connection import Connection
 from respkv.server.metrics.stats import Stats

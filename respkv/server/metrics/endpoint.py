@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from respkv import errors
 from respkv.admin.client import Address
 from respkv.admin.dashboard import with_dashboard
 from respkv.config import Config, ConfigError
-from respkv.histogram import Histogram
 from respkv.net.pending import PENDING_MAX
+from respkv.replies import errors
+from respkv.reporting.histogram import Histogram
 from respkv.server.auth.access import Access
 from respkv.server.metrics.gauges import node_metrics
 from respkv.server.metrics.loop_gauges import register_loop_gauges

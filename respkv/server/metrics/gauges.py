@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Callable
 
 from respkv.cluster.comparison import ComparisonReport
-from respkv.histogram import Histogram
-from respkv.printable import printable
+from respkv.constants.version import __version__
+from respkv.reporting.histogram import Histogram
 from respkv.search import libraries
 from respkv.server.metrics.backup import BACKUP_GAUGES
 from respkv.server.metrics.certificates import CERTIFICATE_GAUGES
@@ -19,7 +19,7 @@ from respkv.server.metrics.resources import register_resource_metrics
 from respkv.server.metrics.shortages import register_shortage_gauges, rejecting_resources
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
-from respkv.version import __version__
+from respkv.text.printable import printable
 
 
 def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:

@@ -17,6 +17,7 @@ from collections import Counter
 from functools import cache
 from typing import Any, Final
 
+from respkv.constants.version import __version__
 from respkv.search import libraries
 from respkv.server.metrics.sources import MetricSources
 from respkv.server.replicas.local import used_databases
@@ -24,7 +25,6 @@ from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 from respkv.storage.engine import Statistics
 from respkv.system.memory import process_memory, usable_bytes
 from respkv.system.platform import thread_usage
-from respkv.version import __version__
 
 Fields = dict[str, Any]
 

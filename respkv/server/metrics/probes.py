@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from respkv import errors
+from respkv.replies import errors
 from respkv.server.metrics.readiness import Readiness
 
 if TYPE_CHECKING:

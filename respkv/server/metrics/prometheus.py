@@ -16,10 +16,10 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from respkv.histogram import Histogram
 from respkv.net.handshakes import bind
 from respkv.net.http import BACKLOG, HttpServer
 from respkv.net.pending import PENDING_MAX
+from respkv.reporting.histogram import Histogram
 
 if TYPE_CHECKING:
     import ssl

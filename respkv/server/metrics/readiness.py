@@ -27,13 +27,13 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import Final
 
-from respkv import errors
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.raft.rejoin import is_voting
 from respkv.raft.timing import NEVER
-from respkv.reply import Reply
+from respkv.replies import errors
+from respkv.replies.reply import Reply
 from respkv.server.auth.access import Access
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.operations import barrier_read

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.table import Spec
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.server.metrics.histograms import LatencyHistogram
 from respkv.system.clock import Clock
 

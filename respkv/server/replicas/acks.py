@@ -11,12 +11,12 @@ import itertools
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
+from respkv.constants.tunables import Tunables
 from respkv.net.schema import Count, Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.messages import Hint
-from respkv.tunables import Tunables
 
 ACKS_REQUEST: Final = 30
 ACKS_RESPONSE: Final = 31

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from respkv import errors
 from respkv.keyspace.system import BUCKETS, DATABASES_MAX, buckets_of
+from respkv.replies import errors
 from respkv.shard.replica.replica import Replica
 
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from respkv import errors
 from respkv.acl.user import DEFAULT
 from respkv.commands.core.glob import matches
-from respkv.reply import NULL_ARRAY, OK, PONG, Encoded, Push, Reply, RespError, Simple
+from respkv.constants.version import __version__
+from respkv.replies import errors
+from respkv.replies.reply import NULL_ARRAY, OK, PONG, Encoded, Push, Reply, RespError, Simple
 from respkv.resp.encoder import encode
 from respkv.server.auth.access import Access
 from respkv.server.commands.connection import parse_protocol, set_name
@@ -19,7 +20,6 @@ from respkv.server.identity.reported_version import ReportedVersion
 from respkv.server.sentinel.events import CHANNELS, EventSource
 from respkv.server.sentinel.records import SentinelRecords
 from respkv.server.session.session import Session
-from respkv.version import __version__
 
 SUBSCRIPTIONS_MAX: Final = 64
 CHANNEL_BYTES_MAX: Final = 256

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final, Protocol, cast
 
-from respkv import errors
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.resp.encoder import encode
 from respkv.resp.limits import Limits, ProtocolError
 from respkv.resp.strict import StrictParser

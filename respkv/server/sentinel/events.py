@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from respkv.address import HostPort
 from respkv.server.sentinel.records import SentinelRecords
 from respkv.server.session.session import Session
+from respkv.text.address import HostPort
 
 CHANNELS: Final = (b"+switch-master", b"+slave", b"+sentinel", b"+sdown", b"-sdown")
 

@@ -6,12 +6,12 @@ those about Sentinel's own monitoring links and Redis replication offsets.
 
 from __future__ import annotations
 
-from respkv.address import HostPort
 from respkv.server.identity.endpoints import Endpoints
 from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.selection import Candidate, MasterSelection
 from respkv.server.session.session import Session
 from respkv.system.clock import Clock
+from respkv.text.address import HostPort
 
 Record = dict[bytes, bytes]
 

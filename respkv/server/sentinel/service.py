@@ -16,7 +16,7 @@ from respkv.config.live import Live
 from respkv.config.values import announced_address
 from respkv.peers.messenger import Announced, Messenger
 from respkv.peers.service import Service
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.capacity import ClientCapacity
 from respkv.server.clients.pops import awaits_pop

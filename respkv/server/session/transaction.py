@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from respkv import errors
+from respkv.replies import errors
 from respkv.server.session.request import Request
 
 BYTES_MAX: Final = 256 << 20  # a transaction is one log entry, which is applied without interruption

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from respkv import errors
 from respkv.commands.containers.lists import is_left
 from respkv.commands.core.args import database
 from respkv.commands.core.table import Spec
@@ -21,7 +20,8 @@ from respkv.commands.streams.streams import read_reply, reading_of
 from respkv.commands.waiting import with_streams
 from respkv.keyspace.suspension import in_chunks
 from respkv.keyspace.values import LIST, SET
-from respkv.reply import OK, PairMap, Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import OK, PairMap, Reply, RespError
 from respkv.scripting import Ended
 from respkv.shard.cross_shard import sources
 from respkv.shard.cross_shard.round import Deferred

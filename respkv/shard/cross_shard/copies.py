@@ -12,7 +12,6 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.commands.keys.transfer import payload_of, store_value
 from respkv.keyspace import rdb
@@ -20,7 +19,8 @@ from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.suspension import map_in_chunks
 from respkv.keyspace.values import STRING
-from respkv.reply import Reply
+from respkv.replies import errors
+from respkv.replies.reply import Reply
 from respkv.scripting import Ended
 
 _SAMPLED_ITEMS: Final = 16

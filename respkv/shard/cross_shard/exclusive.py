@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from respkv import errors
 from respkv.keyspace.suspension import Abandoned
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.scripting import Ended
 from respkv.shard.handle import ShardHandle
 from respkv.shard.state.cross_shard_hooks import LocalShard

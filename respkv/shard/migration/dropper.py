@@ -12,7 +12,7 @@ from typing import Final
 
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.slots import SlotRecord, slot_set
-from respkv.reply import Reply, RespError
+from respkv.replies.reply import Reply, RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.jobs.background import Throttle
 from respkv.shard.protocol.migration import DropKeys, FinishDrop, request_args

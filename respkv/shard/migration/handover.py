@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import structlog
 
-from respkv import errors
 from respkv.keyspace.system import CLUSTER_MAP, SystemRecord
+from respkv.replies import errors
 from respkv.scripting import Ended
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.exclusive import Done

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from respkv.keyspace.slots import CopyAttempt
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.dropper import Dropper
 from respkv.shard.migration.sender import Sender

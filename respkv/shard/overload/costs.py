@@ -20,7 +20,7 @@ from zlib import crc32
 
 from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.system import RESERVED, client_key
-from respkv.reply_limit import ELEMENT_BYTES, is_large
+from respkv.replies.reply_limit import ELEMENT_BYTES, is_large
 from respkv.shard.protocol.operations import TRANSACTIONS
 from respkv.shard.protocol.runs import AS_OP, BY_OP, command_of
 from respkv.shard.protocol.transaction import transaction_of

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from respkv.reply import Reply, RespError
+from respkv.replies.reply import Reply, RespError
 from respkv.shard.overload.costs import Signature
 from respkv.storage.fetching import Fetch
 

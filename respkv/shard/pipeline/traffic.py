@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from respkv.constants.tunables import Tunables
 from respkv.shard.pipeline.jobs.background import Load
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.leading.round_load import RoundLoad
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
 
 class Traffic:

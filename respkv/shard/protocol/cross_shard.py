@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.protocol.entry import Origin, Written
 
 CROSS_OP: Final = b"\0cross"

@@ -25,15 +25,15 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
-from respkv import errors
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace.system import BUCKETS
 from respkv.peers import codec
 from respkv.raft import chunking
-from respkv.reply_limit import ELEMENT_BYTES, size_of
+from respkv.replies import errors
+from respkv.replies.reply_limit import ELEMENT_BYTES, size_of
 from respkv.shard.protocol.runs import Puts
 from respkv.storage.batch import Columns
 from respkv.storage.record import DELETING_TYPES, HEADER_BYTES, MARKER, OVERHEAD_BYTES, TRAILER_BYTES, Record
-from respkv.tunables import DEFAULT_TUNABLES
 
 FORMAT: Final = 2
 """The version of the entry format. All replicas of a shard must use the same one."""

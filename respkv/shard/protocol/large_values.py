@@ -14,7 +14,7 @@ from typing import Any
 
 from respkv.net.schema import BadMessage
 from respkv.raft.chunking import Body
-from respkv.reply import LargeBulk
+from respkv.replies.reply import LargeBulk
 from respkv.shard.protocol.runs import LargePut, Puts, Run
 from respkv.storage.batch import Columns
 from respkv.storage.record import LargeRecord, encode_puts

@@ -17,7 +17,7 @@ from respkv.commands.core.table import COMMANDS, Growth, Spec, resolve, spec_key
 from respkv.commands.keys.sort import indirect_key_option
 from respkv.keyspace.hash_slot import SLOTS
 from respkv.keyspace.system import SystemRecord, prefix_of
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.protocol import transaction
 from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP, Block, is_valid_block, is_valid_withdraw
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, PARTICIPATE_OP, STAMPED_OP, STEP_OP, VALIDATE_OP

@@ -21,7 +21,7 @@ from typing import Annotated, ClassVar, Final
 import msgspec
 
 from respkv.keyspace.system import BUCKETS, DATABASES_MAX
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.storage.record import OVERHEAD_BYTES
 
 BY_OP: Final = b"\0by"

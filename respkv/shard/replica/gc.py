@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from respkv.keyspace.collections.generations import SLICE_BYTES
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.pipeline.callers import awaited, fetched
 from respkv.shard.protocol.operations import SWEEP_OP
 from respkv.storage.errors import Damaged

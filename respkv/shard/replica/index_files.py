@@ -26,11 +26,11 @@ import msgspec
 import structlog
 from xxhash import xxh3_64_hexdigest
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.suspension import Suspender
-from respkv.printable import printable
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search.catalog import INDEXES_MAX
 from respkv.search.schema import Definition
 from respkv.shard.replica.quarantine import DELETE_PAUSE_S, INDEX_SUFFIX, delete_in_steps, index_files_in
@@ -38,7 +38,7 @@ from respkv.shard.replica.store import ReplicaStore
 from respkv.shard.state.indexes import Indexes
 from respkv.system.clock import Clock
 from respkv.system.threads import Job, Worker
-from respkv.tunables import Tunables
+from respkv.text.printable import printable
 
 if TYPE_CHECKING:
     from respkv.search.indexer import Indexer

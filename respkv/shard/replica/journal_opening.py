@@ -18,6 +18,7 @@ import structlog
 
 from respkv.cluster.topology import Shard
 from respkv.config import Config
+from respkv.constants.tunables import Tunables
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.raft import identity
@@ -34,7 +35,6 @@ from respkv.shard.replica.errors import StartError
 from respkv.shard.replica.quarantine import quarantine_files
 from respkv.storage.engine import Engine
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 

@@ -15,19 +15,19 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from respkv import errors
 from respkv.commands.core.table import resolve
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, ReadTooSlow, Suspender
 from respkv.keyspace.values import ChangeInFlight
-from respkv.printable import printable
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.search.contents import Contents
 from respkv.search.pin import Pin
 from respkv.search.schema import Definition
 from respkv.search.view import Status, View
 from respkv.shard.state.indexes import Indexes, failing_on_bugs, new_indexer
 from respkv.storage.fetching import Fetch
+from respkv.text.printable import printable
 
 if TYPE_CHECKING:
     from respkv.search.indexer import Indexer

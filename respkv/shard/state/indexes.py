@@ -20,7 +20,7 @@ from respkv.keyspace.prefetch import Lookup, without_waiting
 from respkv.keyspace.suspension import SLICE_S, Suspender
 from respkv.keyspace.system import PAGES_BUCKET, SLOT_RECORD_KEY, buckets_of, client_key, index_key, parse_page_key
 from respkv.keyspace.values import TREE_FLAG, ColdRead, ReadNeedsLog
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search import catalog, libraries
 from respkv.search.cold_documents import document_lookups
 from respkv.search.contents import Contents

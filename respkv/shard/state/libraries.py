@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from respkv import errors
 from respkv.keyspace.rdb import BadChecksum, BadFormat, dump_libraries, load_libraries
 from respkv.keyspace.system import TYPE, library_key
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.scripting import has_lua, require_lua
 from respkv.scripting.header import require_name, split_header
 from respkv.shard.state.settings import MachineSettings

@@ -16,13 +16,13 @@ from typing import Final, Protocol
 import structlog
 from msgspec.structs import replace
 
-from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import Prefetch, prefetch_keys
 from respkv.keyspace.slots import CopyAttempt, SlotRecord, slot_of_stored, slot_set
 from respkv.keyspace.system import DATABASES_MAX, TYPE, client_key, library_key, script_key
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 from respkv.scripting import Ended
 from respkv.search import catalog
 from respkv.shard.protocol.migration import (

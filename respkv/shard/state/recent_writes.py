@@ -17,7 +17,7 @@ from typing import Final
 
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import TIMERS_BUCKET, timer_key
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.shard.protocol.operations import keys_of
 from respkv.shard.protocol.transaction import transaction_of
 from respkv.storage.batch import CLEAR_FIELD, Columns

@@ -1,4 +1,4 @@
-"""Enforces the reply size limit (`respkv.reply_limit`) on commands that a shard executes.
+"""Enforces the reply size limit (`respkv.replies.reply_limit`) on commands that a shard executes.
 
 A refused command is not applied. A read gets an error as its reply. For anything that may have written (a pop, a
 transaction, a script) `Ended` is raised: the leader rolls back the batch, and executes it again with the error in place
@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.db import Db
-from respkv.reply import Reply, RespError
-from respkv.reply_limit import ELEMENT_BYTES, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
+from respkv.replies.reply import Reply, RespError
+from respkv.replies.reply_limit import ELEMENT_BYTES, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
 from respkv.scripting import Ended
 from respkv.shard.protocol.operations import can_read
 from respkv.shard.protocol.runs import command_of, wrap_like
-from respkv.tunables import Tunables
 
 _MGET_KEYS: Final = 32  # how many values `replies_or_size` loads before it checks their size
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from respkv.commands.core.table import Growth
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 
 
 class Restriction(NamedTuple):

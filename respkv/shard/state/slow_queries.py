@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from respkv import errors
 from respkv.keyspace.suspension import Suspender
 from respkv.keyspace.values import ColdRead
-from respkv.reply import Reply
+from respkv.replies import errors
+from respkv.replies.reply import Reply
 from respkv.search.pin import PinLost
 from respkv.shard.protocol.runs import QUERY_RUNNING
 

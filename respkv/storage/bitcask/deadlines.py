@@ -23,10 +23,10 @@ from math import isqrt
 from operator import contains, le, mul
 from typing import Any, Final
 
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.storage.bitcask.packed import LeafExpiries, PackedExpiries
 from respkv.storage.bitcask.packed_leaf import select
 from respkv.storage.bitcask.table import SHRINK_AT, Positions, leaves_of, shrink
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _NEVER: Final = 1 << 62
 _COUNTED: Final = 1 << 64

@@ -22,6 +22,7 @@ from operator import lshift, or_, setitem
 from sys import getsizeof
 from typing import Any
 
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.fileio.checksum import crc32
 from respkv.storage.bitcask.chain import extended
 from respkv.storage.bitcask.deadlines import Deadlines
@@ -34,7 +35,6 @@ from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import expiry_of
 from respkv.storage.errors import UnknownGroup
 from respkv.storage.record import TOMBSTONE_FIELD
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 NUMBER_SHIFT = 44
 OFFSET_MASK = 0xFFFFFFFF

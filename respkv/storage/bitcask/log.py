@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Protocol
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.disk import Disk
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.table import Table
 from respkv.storage.engine import PendingSync
 from respkv.storage.errors import OnDamage
-from respkv.tunables import Tunables
 
 
 class Log(Protocol):

@@ -17,6 +17,7 @@ from pathlib import Path
 from sys import getsizeof
 from typing import Final, TypeVar
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.disk import Disk
 from respkv.storage.bitcask.bulk_reader import BulkReader
 from respkv.storage.bitcask.chain import CHAIN_MIN, base_of, links, newest, oldest
@@ -29,7 +30,6 @@ from respkv.storage.columns import SIZE_MASK
 from respkv.storage.engine import SCAN_KEYS_MAX, StoredRecord
 from respkv.storage.errors import OnDamage
 from respkv.storage.fetching import Pool
-from respkv.tunables import Tunables
 
 _NO_EXPIRIES: Final[dict[bytes, int]] = {}
 _COUNTED_BUCKETS: Final = 512

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.fileio.disk import Disk
 from respkv.storage import record
 from respkv.storage.bitcask import chain
@@ -37,7 +38,6 @@ from respkv.storage.record import (
     make_record,
 )
 from respkv.storage.unreadable import marker
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _BOUND_EXCESS_BYTES = 256  # room for a record's header and trailer, and the frame headers that its bound may include
 

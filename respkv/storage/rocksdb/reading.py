@@ -9,6 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Literal
 
+from respkv.constants.tunables import Tunables
 from respkv.storage import record
 from respkv.storage.cache import MEDIUM_BYTES_MAX, ReadCache, end_of_time, unexpired
 from respkv.storage.engine import BASE, Measure, ReplacementListener, StoredRecord, StringLayout
@@ -24,7 +25,6 @@ from respkv.storage.rocksdb.rows import Head, Layout
 from respkv.storage.rocksdb.salvage import salvage
 from respkv.storage.rocksdb.values import FrozenView, LargeValueReader, Values
 from respkv.storage.unreadable import marker_error
-from respkv.tunables import Tunables
 
 _HEADS_MAX: Final = 256
 _HEAD_KEYS_BYTES: Final = 256 << 10  # fewer heads are cached if their keys are long

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Self
 
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk, is_out_of_descriptors, is_out_of_space
 from respkv.storage import directory
@@ -35,7 +36,6 @@ from respkv.storage.rocksdb.rewrite import PendingRewrite
 from respkv.storage.rocksdb.rows import Layout
 from respkv.storage.rocksdb.throttle import Throttle
 from respkv.storage.rocksdb.update import Update
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 CLEARS_PER_MEMTABLE: Final = 64
 """After each clear, the next read indexes all range tombstones in the memtable again, so their number is limited."""

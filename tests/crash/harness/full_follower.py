@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from random import Random
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.harness.full_disk import OPTIONS, Disk
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.crash.harness import application
 from tests.crash.harness.application import Consumer, Ledger, Producer, Subscriber
 from tests.crash.harness.clients import Connection, KeyspaceChecker

@@ -18,9 +18,9 @@ from respkv.commands.core import syntax
 from respkv.commands.core.table import Spec, all_specs, find
 from respkv.config import load
 from respkv.config.live import parameters
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace.rdb import dump
 from respkv.keyspace.values import LIST, STRING
-from respkv.tunables import DEFAULT_TUNABLES
 
 Command = list[str | bytes]
 

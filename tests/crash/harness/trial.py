@@ -21,7 +21,7 @@ from typing import Self
 
 import hiredis
 
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from tests.crash.harness import nemesis
 from tests.crash.harness.clients import Client, Connection, Groups, KeyspaceChecker, constant_keys
 from tests.crash.harness.inject import Injector

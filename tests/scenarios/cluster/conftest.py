@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from tests.scenarios.cluster.rounds import Node
 from tests.sim.cluster import Sim
 

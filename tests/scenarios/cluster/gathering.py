@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.scenarios.faults.load import Client, Round
 from tests.sim.cluster import Sim
 

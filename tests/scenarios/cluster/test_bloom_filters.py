@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import PAGES_BUCKET
-from respkv.tunables import Tunables
 from tests.sim import cold
 from tests.sim.cluster import Sim
 from tests.sim.faults.corruption import corrupt, settle, wait_intact

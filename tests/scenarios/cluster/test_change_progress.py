@@ -6,10 +6,10 @@ from itertools import count
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.control.planning import slot_plans
 from respkv.keyspace.hash_slot import slot_of
 from respkv.storage.engine import hash_of
-from respkv.tunables import Tunables
 from tests.scenarios.cluster.changes import progress
 from tests.sim import cold
 from tests.sim.cluster import Sim

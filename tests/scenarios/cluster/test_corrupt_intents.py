@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.storage import trim_logs
 from tests.support.one_leader import corrupt_on_disk

@@ -7,11 +7,11 @@ from unittest.mock import patch
 import pytest
 import redis
 
-from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.keyspace.system import PAGES_BUCKET
 from respkv.keyspace.usage import LFU_INIT
 from respkv.peers import codec
+from respkv.replies import errors
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS, Execute
 from respkv.shard.state.restriction import Restriction
 from tests.scenarios.cluster.rounds import SET_ALL, Node

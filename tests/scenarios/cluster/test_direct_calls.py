@@ -9,9 +9,9 @@ from unittest.mock import patch
 import pytest
 import redis
 
+from respkv.constants.tunables import Tunables
 from respkv.shard.cross_shard.messages import Execute, Executed, Failed, ReplySizes, Unavailable
 from respkv.shard.cross_shard.participant import Participant
-from respkv.tunables import Tunables
 from tests.scenarios.cluster.rounds import SET_ALL, Node
 from tests.sim import cold, slot_moves
 from tests.sim.cluster import Sim

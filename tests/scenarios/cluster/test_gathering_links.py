@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.shard.pipeline.leading.round_load import ROUND_TRIP_S_MIN
-from respkv.tunables import Tunables
 from tests.scenarios.cluster.gathering import COUNT, moves
 from tests.scenarios.faults.load import POLL_S, Client, Round, running
 from tests.sim.cluster import Sim

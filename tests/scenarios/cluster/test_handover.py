@@ -10,11 +10,11 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.control.migration.messages import CLOSE_GATE
 from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.shard.pipeline.callers import Caller, finish
 from respkv.shard.protocol.messages import FORWARDED
-from respkv.tunables import Tunables
 from tests.scenarios.cluster.changes import progress, waiters
 from tests.sim.cluster import Sim
 from tests.sim.slot_moves import Handovers, begin_move

@@ -8,7 +8,7 @@ import pytest
 
 from respkv.admin.transfer.declarations import declarations_of
 from respkv.cli import recover
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.storage import files_of
 

@@ -12,8 +12,8 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.peers.codec import encode
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
 VALUE_BYTES = 8 << 20

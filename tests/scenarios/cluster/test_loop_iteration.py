@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import bucket_of
 from respkv.node.journal_sync import INLINE_SYNC_BYTES_MAX
 from respkv.raft.messages import ACK
@@ -16,7 +17,6 @@ from respkv.shard.pipeline import applier
 from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import decode_entry
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.executions import submit
 from tests.sim.node import SimNode

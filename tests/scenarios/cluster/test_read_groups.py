@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.server.dispatch.cross_shard import read_groups
 from respkv.shard.overload.costs import signature_of
 from respkv.shard.protocol.cross_shard import STAMPED_OP
 from respkv.shard.protocol.messages import READ, parse
-from respkv.tunables import Tunables
 from tests.scenarios.safety.cross_shard import STEP_S, X0, X1, X2, Y1, begin, commit_without_telling_b, three_shards
 from tests.sim import cold
 from tests.sim.mutations import finds

@@ -12,12 +12,12 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.cluster.map import Change
+from respkv.constants.tunables import Tunables
 from respkv.node.heap import free_closed_engines
 from respkv.raft.configuration import Configuration
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INVITATION
 from respkv.shard.replica.store import read_configuration
-from respkv.tunables import Tunables
 from tests.scenarios.cluster.changes import SHORT_LOG, is_placed, move, offer_placement
 from tests.sim.cluster import Sim
 from tests.sim.disk import AMPLE_BYTES

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.sim.cluster import Sim
 
 FIXED_LEADERS = Tunables(placement_tenure_min_s=1e9)

@@ -6,8 +6,8 @@ import tracemalloc
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.shard.cross_shard.messages import Execute
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 

@@ -11,10 +11,10 @@ from respkv.admin.backup.points import Point
 from respkv.admin.backup.restoring import Restore, RestoreScope
 from respkv.admin.standby.position import StandbyError
 from respkv.admin.transfer import files
+from respkv.constants.tunables import Tunables
 from respkv.keyspace import rdb
 from respkv.shard.state import clock
 from respkv.storage.unreadable import mark
-from respkv.tunables import Tunables
 from tests.sim.archiver import SimArchiver, now_us, period_of, set_clocks
 from tests.sim.checks import invariants
 from tests.sim.cluster import Sim

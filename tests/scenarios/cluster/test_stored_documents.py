@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.documents.codec import serialize
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
 PADDING = "x" * 20_000

@@ -7,8 +7,8 @@ from itertools import chain
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.peers.messages import PING
-from respkv.tunables import Tunables
 from tests.sim.archiver import set_clocks
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from respkv.tunables import DEFAULT_TUNABLES
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from tests.sim.checks.settling import check_leadership_settles
 from tests.sim.cluster import Sim
 from tests.sim.faults.degraded import degrade, free_disk

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from respkv import errors
 from respkv.commands.core.table import Growth
+from respkv.constants.tunables import DEFAULT_TUNABLES
+from respkv.replies import errors
 from respkv.server.limits.degradation import CONFIRM_S, RECOVERY_S
 from respkv.shard.pipeline.batching.admission import Restriction
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
 from tests.sim.faults.degraded import degrade, free_disk
 from tests.sim.mutations import finds

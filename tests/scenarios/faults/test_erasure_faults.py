@@ -9,8 +9,8 @@ import random
 import pytest
 
 from respkv.config import Config
+from respkv.constants.tunables import Tunables
 from respkv.server.erasure.replica import ReplicaErasure
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.storage import SMALL_FILES, trim_logs
 

@@ -7,13 +7,13 @@ from unittest import mock
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.messages import APPEND, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
 from respkv.server.limits import degradation
 from respkv.server.limits.degradation import CONFIRM_S
 from respkv.shard.pipeline.batching.inflight import Proposal
 from respkv.shard.protocol.messages import FORWARDED
 from respkv.shard.replica.space import PROBE_EVERY_S
-from respkv.tunables import Tunables
 from tests.scenarios.faults.load import wait_for_progress, writing
 from tests.scenarios.faults.small_disk import HEADROOM_BYTES, KIB, SMALL_DISK, VALUE, recover, write
 from tests.sim.cluster import Sim

@@ -6,7 +6,7 @@ from collections import deque
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.sim.cluster import Sim
 
 QUICK = Tunables(placement_busy_per_s=1, placement_lasting_s=3, placement_backoff_s=2, placement_tenure_min_s=1.5)

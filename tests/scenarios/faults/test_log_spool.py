@@ -8,10 +8,10 @@ from unittest import mock
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.control.log_holds import Holds
 from respkv.raft.follower import UNAPPLIED_WINDOWS_MAX
 from respkv.raft.messages import APPEND, SNAPSHOT_CHUNK
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.faults import spools
 from tests.sim.faults.capacity import Capacity

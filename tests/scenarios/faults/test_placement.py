@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.messages import TIMEOUT_NOW
-from respkv.tunables import Tunables
 from tests.scenarios.faults.load import Client, Round, clients_on, running
 from tests.sim.cluster import Sim
 from tests.sim.faults.degraded import degrade

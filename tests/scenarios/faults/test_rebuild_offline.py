@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from respkv.cli import check, recover
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import PAGES_BUCKET, script_key
 from respkv.storage import directory
 from respkv.storage.engine import hash_of
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.faults.corruption import (
     break_metadata,

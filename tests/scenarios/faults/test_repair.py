@@ -6,8 +6,8 @@ import shutil
 
 import pytest
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.raft import receipt
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.faults.load import wait_for_progress, writing
 from tests.sim.cluster import Sim
 from tests.sim.storage import SMALL_FILES, edited, replace_directory

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INTRODUCE, Introduce
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.faults.capacity import Capacity, refuse_opening, remove_limit
 from tests.sim.faults.corruption import (

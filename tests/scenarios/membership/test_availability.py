@@ -6,10 +6,10 @@ from functools import partial
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.log import NO_OP
 from respkv.raft.messages import APPEND
 from respkv.raft.snapshot import CHUNK_BYTES
-from respkv.tunables import Tunables
 from tests.sim.members import (
     SHARD,
     change_map,

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.sim.executions import ENDLESS, slow_scripts
 from tests.sim.members import (
     SHARD,

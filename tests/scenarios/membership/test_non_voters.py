@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.messages import APPEND
-from respkv.tunables import Tunables
 from tests.sim.members import (
     SHARD,
     WAIT_S,

@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.control.verification.missing_entries import EntryResponse
 from respkv.raft import receipt
 from respkv.raft.configuration import CONFIGURATION
@@ -17,7 +18,6 @@ from respkv.raft.messages import APPEND, INTRODUCED
 from respkv.raft.segment import ENTRY, FRAME, MISSING, RESTORED, STATE, JournalCorrupt, intact_frames
 from respkv.shard.replica.errors import StartError
 from respkv.shard.replica.quarantine import quarantines_of
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.storage import SMALL_FILES, replace_directory, trim_logs

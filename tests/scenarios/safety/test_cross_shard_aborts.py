@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.scenarios.safety.cross_shard import STEP_S, X0, X1, X2, Y1, begin, commit_without_telling_b, three_shards
 from tests.sim.mutations import finds
 

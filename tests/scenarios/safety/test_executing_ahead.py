@@ -8,12 +8,12 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.messages import ACK
 from respkv.shard.cross_shard.messages import Unavailable
 from respkv.shard.pipeline.leading.execution import NOTIFY_AFTER_S, State
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.state.executor import Executor
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.network import raft

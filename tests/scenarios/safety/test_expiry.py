@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.messages import ACK
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 

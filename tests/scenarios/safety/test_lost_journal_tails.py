@@ -6,10 +6,10 @@ import pytest
 
 from respkv.cli import check, recover
 from respkv.cluster import map_store
+from respkv.constants.tunables import Tunables
 from respkv.raft import identity, receipt
 from respkv.raft.segment import JournalCorrupt, intact_frames, list_segments
 from respkv.shard.replica.errors import StartError
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.storage import edited, forget_history

@@ -8,9 +8,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.search.libraries import MODULES
 from respkv.shard.state.indexes import Indexes
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
 from tests.sim.executions import slow_down
 from tests.sim.replica import SimReplica

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from respkv.tunables import DEFAULT_TUNABLES
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from tests.scenarios.search.support import CREATE, RED, add_red, found, indexes_of, red, stall_indexing
 from tests.sim import cold
 from tests.sim.cluster import Sim

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.raft.messages import APPEND
 from respkv.shard.protocol.messages import READ
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.search.support import CREATE, RED, add_red, found, indexes_of, red, stall_indexing
 from tests.sim.cluster import Sim
 from tests.sim.slot_moves import begin_move, finish_move

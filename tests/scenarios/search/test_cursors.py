@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from respkv.reply_limit import ALLOWANCE_BYTES
+from respkv.constants.tunables import Tunables
+from respkv.replies.reply_limit import ALLOWANCE_BYTES
 from respkv.server.clients.reply_memory import ReplyMemory
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
 OPEN = "FT.AGGREGATE idx * SORTBY 1 @n MAX 100 WITHCURSOR COUNT 2"

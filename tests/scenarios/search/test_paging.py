@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.sim.cluster import Sim
 
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.search.index import scoring
 from respkv.server.dispatch.index_query import IndexQuery
-from respkv.tunables import Tunables
 from tests.scenarios.search.support import slow_down_queries
 from tests.sim.cluster import Sim
 

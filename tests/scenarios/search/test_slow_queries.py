@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.search import pin
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.search.support import (
     CREATE,
     RED,

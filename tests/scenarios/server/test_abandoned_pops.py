@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.messages import ACK, APPEND
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.sockets import LATENCY_S, SimWire
 

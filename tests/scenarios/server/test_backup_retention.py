@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.server.backup.archivers import RECENT_S
 from respkv.server.backup.log_pages import DROPPED_S
 from respkv.shard.replica.maintenance import ARCHIVE_TIMES_MAX
-from respkv.tunables import Tunables
 from tests.scenarios.server.archiver import page, report
 from tests.sim.cluster import Sim
 from tests.sim.faults.degraded import degrade

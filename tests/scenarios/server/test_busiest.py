@@ -9,7 +9,7 @@ import pytest
 from respkv.admin.busiest import busiest
 from respkv.admin.client import parse_info
 from respkv.admin.overview import NodeStatus
-from respkv.histogram import Histogram
+from respkv.reporting.histogram import Histogram
 from respkv.resp.encoder import encode
 from respkv.server.metrics import busiest as tables
 from respkv.server.metrics.gauges import node_metrics

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from respkv.admin.client import error_code
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.hash_slot import slot_of
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.slot_moves import begin_move, finish_move
 from tests.sim.sockets import LATENCY_S, SimWire

@@ -6,12 +6,12 @@ from unittest.mock import patch
 
 import pytest
 
-from respkv import errors
 from respkv.admin.client import parse_info
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import PAGES_BUCKET
+from respkv.replies import errors
 from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN
 from respkv.shard.pipeline.callers import OnReply
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.support.replies import info
 from tests.support.wire import Wire

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.raft.messages import ACK, APPEND
 from respkv.server.events.follow_ups import RELEASE_REPLY
 from respkv.server.events.peer_messages import PUBLISH
 from respkv.shard.protocol.messages import FORWARD, READ
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.scenarios.server.pushes import event, is_silent, listen, message, subscribe
 from tests.sim.cluster import Sim
 

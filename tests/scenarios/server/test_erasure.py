@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import redis
 
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.sim.cluster import Sim
 
 ENGINES = ("bitcask", "rocksdb")

@@ -1,6 +1,6 @@
 """What INFO and the Prometheus metrics report about a disk read that hangs."""
 
-from respkv.histogram import Histogram
+from respkv.reporting.histogram import Histogram
 from respkv.server.metrics.gauges import node_metrics
 from respkv.system.fetch_pool import HUNG_AFTER_S
 from tests.sim import cold

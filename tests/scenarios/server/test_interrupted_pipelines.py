@@ -2,8 +2,8 @@
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.shard.protocol.messages import FORWARD
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.executions import slow_scripts
 

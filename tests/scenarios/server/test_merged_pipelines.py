@@ -7,10 +7,10 @@ from unittest.mock import patch
 import pytest
 
 from respkv.cluster.map import NEWEST_VERSION
+from respkv.constants.tunables import Tunables
 from respkv.peers.messages import Greeting
 from respkv.raft.messages import ACK
 from respkv.server.dispatch.batched.merger import Merger
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.executions import slow_scripts
 from tests.sim.mutations import finds

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.server.commands import debug
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
 from tests.sim.cluster import Sim

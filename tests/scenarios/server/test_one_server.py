@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.server.events import peer_messages
 from respkv.server.events.peer_messages import PUBSUB_QUERY
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
 
 TIMEOUT_S = DEFAULT_TUNABLES.peer_response_timeout_s

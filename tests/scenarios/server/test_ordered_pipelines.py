@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 
 from respkv.admin.overview import find_warnings
+from respkv.constants.tunables import Tunables
 from respkv.raft.messages import ACK
 from respkv.shard.protocol.messages import READ
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
 GENERAL = {"slowlog_slower_than_us": 999}  # forces the general route

@@ -1,6 +1,6 @@
 """What INFO, the Prometheus metrics and the log report about overload."""
 
-from respkv.histogram import Histogram
+from respkv.reporting.histogram import Histogram
 from respkv.server.metrics.gauges import node_metrics
 from respkv.server.metrics.overload import LOG_INTERVAL_S, NAMES_MAX, WINDOW_S, _Ranking
 from respkv.shard.overload.line import Line

@@ -2,10 +2,10 @@
 
 import pytest
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
 from respkv.server.events.peer_messages import CHANGED, EVENT_SUBSCRIPTION
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, OUTCOME_QUERY, SERVED, Delayed
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, release_later, subscribe, tracking
 from tests.sim.cluster import Sim
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from respkv.cluster.map import NEWEST_VERSION
+from respkv.constants.tunables import Tunables
 from respkv.peers.messages import Greeting
 from respkv.raft.messages import ACK
 from respkv.server.dispatch.batched.trailing import TRAILING_MAX
 from respkv.shard.protocol.messages import FORWARD, FORWARDED
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
 JOBS = [b"1", b"2", b"3", b"4"]

@@ -7,8 +7,8 @@ from functools import partial
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.resp.encoder import encode_commands
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.sockets import Socket
 

@@ -6,12 +6,12 @@ from hashlib import sha1
 
 import pytest
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.raft.messages import ACK
 from respkv.server.dispatch.script_loader import RETRY_S
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
 from respkv.server.limits.disk_space import restriction_for
 from respkv.shard.protocol.messages import FORWARD
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
 from tests.sim.faults.degraded import degrade
 

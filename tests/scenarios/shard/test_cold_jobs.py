@@ -7,9 +7,9 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.system import PAGES_BUCKET
-from respkv.tunables import Tunables
 from tests.sim import cold
 from tests.sim.cluster import Sim
 

@@ -4,9 +4,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from respkv.reply_limit import BACKLOG_BYTES
+from respkv.constants.tunables import Tunables
+from respkv.replies.reply_limit import BACKLOG_BYTES
 from respkv.storage.fetching import COLD_S, REPEATS_MAX
-from respkv.tunables import Tunables
 from tests.sim import cold
 from tests.sim.cluster import Sim
 

@@ -7,11 +7,11 @@ import pytest
 
 from respkv.commands.core.reads import ALL_ITEMS, NO_VALUE, ItemRanges, NoValue
 from respkv.commands.core.table import COMMANDS, all_specs, command, resolve
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import Prefetch
 from respkv.shard.protocol.cross_shard import STEP_OP
 from respkv.storage.record import Record
-from respkv.tunables import Tunables
 from tests.sim import cold
 from tests.sim.cluster import Sim
 from tests.support.type_samples import UNKNOWN_TYPE

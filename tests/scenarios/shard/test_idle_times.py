@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace import usage
 from respkv.keyspace.hash_slot import slot_of
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.slot_moves import hand_over, stage
 

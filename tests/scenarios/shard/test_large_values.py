@@ -7,12 +7,12 @@ from collections import Counter
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.peers.frames import is_large
 from respkv.raft import chunking
 from respkv.raft.messages import APPEND, EXTEND_TIMEOUT
 from respkv.shard.pipeline.forwarding.forward_server import REPLY_BYTES_MAX
 from respkv.shard.protocol.messages import LATER, READ_DONE
-from respkv.tunables import Tunables
 from tests.scenarios.shard.support import append, assert_converged, last_index, stored
 from tests.sim.cluster import Sim
 

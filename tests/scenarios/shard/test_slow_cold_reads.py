@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.suspension import SLICE_S
 from respkv.shard.pipeline.leading import cold_batches
-from respkv.tunables import Tunables
 from tests.sim import cold
 from tests.sim.cluster import Sim
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.messages import ACK, APPEND
 from respkv.server.dispatch.stale_reads import CATCH_UP_S, REPORTED_S
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
 

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.messages import ACK, EXTEND_TIMEOUT, PREVOTE
 from respkv.resp.encoder import encode_commands
 from respkv.server.limits import stalls
 from respkv.shard.protocol.messages import READ_DONE
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.executions import ENDLESS, slow_scripts
 

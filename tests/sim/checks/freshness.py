@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from respkv.keyspace.hash_slot import slot_of
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.protocol.messages import APPLIED, FORWARD, FORWARD_LARGE, FORWARDED, READ, READ_DONE
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.model import BLOCKING, Failure, keys_of

@@ -28,18 +28,18 @@ from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from respkv import errors
 from respkv.fileio.checksum import crc32
 from respkv.raft.chunking import PIECE
 from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import VoterStatus
+from respkv.replies import errors
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.leftovers import forgotten_shards, leftovers
 
 if TYPE_CHECKING:
     from respkv.cluster.map import ClusterMap
     from respkv.raft.log import ShardLog
-    from respkv.reply import RespError
+    from respkv.replies.reply import RespError
     from respkv.shard.state.machine import Machine
     from tests.sim.node import SimNode
     from tests.sim.replica import SimReplica

@@ -17,12 +17,12 @@ from pathlib import Path
 
 from respkv.cli import check
 from respkv.config import ConfigError
+from respkv.constants.tunables import Tunables
 from respkv.fileio import checkedfile
 from respkv.raft.segment import JournalCorrupt
 from respkv.shard.replica.errors import StartError
 from respkv.shard.replica.store import UNREADABLE_NAME
 from respkv.storage.errors import Damaged
-from respkv.tunables import Tunables
 from tests.scenarios.server.archiver import report
 from tests.sim.checks.invariants import Broken
 from tests.sim.cluster import Sim

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 from msgspec.structs import replace as changed
 
 from respkv.commands.waiting import UNLIMITED, Condition
-from respkv.reply import NULL_ARRAY
+from respkv.replies.reply import NULL_ARRAY
 from respkv.server.dispatch.cross_shard import reads
 from respkv.server.dispatch.cross_shard.read_groups import ReadGroups
 from respkv.server.dispatch.cross_shard.waiting import CrossShardWait

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.server.dispatch.fences import Fences
 from respkv.server.dispatch.unfinished_writes import LateWrites
 from respkv.shard.pipeline.batching import overdue

@@ -18,7 +18,7 @@ from respkv.cluster.map import NEWEST_VERSION, ClusterMap, Transfer
 from respkv.control.planning import planner, shard_planner
 from respkv.control.planning.planner import Decision, Request
 from respkv.keyspace.hash_slot import as_ranges, slot_of
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.model import keys_of

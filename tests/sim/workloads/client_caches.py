@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from respkv.tunables import DEFAULT_TUNABLES
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.excuses import ANY_FAULT, FAULT_MARGIN_S, IN_FLIGHT_S, INTERRUPTION
 from tests.sim.checks.invariants import Broken

@@ -13,7 +13,7 @@ from unittest.mock import ANY
 
 import hiredis
 
-from respkv import errors
+from respkv.replies import errors
 from respkv.server.clients.connection import Connection
 from respkv.shard.protocol.entry import OMITTED_REPLY
 from respkv.shard.protocol.migration import outdated_routing

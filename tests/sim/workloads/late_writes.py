@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import hiredis
 
-from respkv import errors
+from respkv.replies import errors
 from respkv.shard.pipeline.batching.overdue import POP_TIMEOUTS
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.excuses import ANY_CAUSE, FAULT_MARGIN_S

@@ -10,8 +10,8 @@ import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.acl.record import repaired
 from respkv.acl.user import default_user
 from respkv.acl.users import Users, UsersError
-from respkv.quoting import escaped
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
+from respkv.text.quoting import escaped
 from tests.support.seeds import seeds
 
 NBSP = "\u00a0".encode()

@@ -12,7 +12,7 @@ from respkv.admin import client
 from respkv.admin.client import Address, ClientError
 from respkv.admin.master import Master
 from respkv.admin.sentinels import SentinelOptions
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 
 HOST, DATA_PORT, SENTINEL_PORT = "127.0.0.1", 6379, 26379
 OWN_LOGIN = SentinelOptions(password="own-secret")

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from respkv.commands.core.context import Context
 from respkv.commands.strings.bits import _CHUNK_BYTES, popcount
 from respkv.commands.strings.lcs import Match, length, matches
-from respkv.reply import OK, RespError
+from respkv.replies.reply import OK, RespError
 from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 

@@ -10,7 +10,7 @@ from respkv.keyspace import rdb
 from respkv.keyspace.bloom import Header
 from respkv.keyspace.collections.read_ahead import range_lookups
 from respkv.keyspace.values import BLOOM
-from respkv.reply import OK, ByProtocol, RespError, Simple
+from respkv.replies.reply import OK, ByProtocol, RespError, Simple
 from tests.support.one_shard import OneShard
 
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"

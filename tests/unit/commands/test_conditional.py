@@ -9,7 +9,7 @@ import pytest
 from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import resolve
 from respkv.keyspace.events import GENERIC, STRING, Observer
-from respkv.reply import OK, Decimal
+from respkv.replies.reply import OK, Decimal
 from tests.support.error_texts import SYNTAX
 from tests.support.one_shard import NOW_MS, OneShard
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.streams import StreamValue
-from respkv.tunables import Tunables
 from tests.support.one_shard import OneShard
 from tests.support.seeds import seeds
 from tests.support.stream_rows import count_rows

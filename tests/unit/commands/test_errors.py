@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from respkv import errors
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 
 FACTORIES = {
     name: fn

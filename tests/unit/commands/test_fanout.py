@@ -16,7 +16,7 @@ from respkv.cluster import ring
 from respkv.commands.core import fanout
 from respkv.commands.core.table import COMMANDS, resolve
 from respkv.keyspace.hash_slot import slot_of
-from respkv.reply import OK, RespError
+from respkv.replies.reply import OK, RespError
 from tests.support.one_shard import OneShard
 
 DOWN = RespError("CLUSTERDOWN no leader; the command was not applied")

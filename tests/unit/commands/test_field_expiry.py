@@ -13,7 +13,7 @@ from respkv.keyspace import events
 from respkv.keyspace.events import Observer
 from respkv.keyspace.system import TIMERS_BUCKET
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.reply import OK
+from respkv.replies.reply import OK
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.protocol.runs import Ops
 from tests.support.error_texts import NOT_INTEGER, WRONG_TYPE

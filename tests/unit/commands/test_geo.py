@@ -11,12 +11,12 @@ import pytest
 
 from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import COMMANDS, spec_keys
+from respkv.constants.tunables import Tunables
 from respkv.keyspace import geohash
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.events import Observer
 from respkv.keyspace.geohash import LATITUDE_MAX, Box, Circle, Point
-from respkv.reply import Decimal, NullArray, RespError
-from respkv.tunables import Tunables
+from respkv.replies.reply import Decimal, NullArray, RespError
 from tests.support.error_texts import NOT_FLOAT, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 from tests.support.seeds import seeds

@@ -10,7 +10,7 @@ import pytest
 from respkv.commands.core.members import REPEATED_MAX
 from respkv.keyspace import events
 from respkv.keyspace.events import Observer
-from respkv.reply import OK, OrderedSet, Pairs, RespError
+from respkv.replies.reply import OK, OrderedSet, Pairs, RespError
 from tests.support.error_texts import NOT_FLOAT, NOT_INTEGER, NOT_POSITIVE, OVERFLOW, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 

@@ -13,7 +13,7 @@ from respkv.keyspace import hyperloglog
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.events import Observer
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.reply import OK, RespError, Simple
+from respkv.replies.reply import OK, RespError, Simple
 from tests.support.one_shard import OneShard
 
 NOT_HLL = "WRONGTYPE Key is not a valid HyperLogLog string value."

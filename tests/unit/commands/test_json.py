@@ -8,14 +8,14 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from respkv import errors
 from respkv.commands.core.table import all_specs
+from respkv.constants.tunables import Tunables
 from respkv.documents.codec import DEPTH_MAX, DOCUMENT_BYTES_MAX, parse, serialize
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.events import MODULE, Observer
-from respkv.reply import OK, RespError, Simple
+from respkv.replies import errors
+from respkv.replies.reply import OK, RespError, Simple
 from respkv.resp.encoder import encode
-from respkv.tunables import Tunables
 from tests.support.one_shard import OneShard
 
 DOCUMENT = {"n": 1, "s": "é", "t": True, "a": [1, 2, 3], "o": {"n": 2.5, "s": "ab", "t": False, "a": [], "z": None}}

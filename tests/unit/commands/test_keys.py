@@ -11,7 +11,7 @@ from respkv.commands.core.table import COMMANDS
 from respkv.commands.keys.keys import expire_keys
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.hash_slot import slot_of
-from respkv.reply import OK, RespError, Simple
+from respkv.replies.reply import OK, RespError, Simple
 from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import NOW_MS, OneShard
 

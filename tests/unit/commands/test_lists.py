@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.events import GENERIC, LIST, Observer
-from respkv.reply import NULL_ARRAY, OK
-from respkv.tunables import Tunables
+from respkv.replies.reply import NULL_ARRAY, OK
 from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 from tests.support.seeds import seeds

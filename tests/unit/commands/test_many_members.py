@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace import hyperloglog
 from respkv.keyspace.hyperloglog import EMPTY, REGISTERS
-from respkv.reply import Pairs
+from respkv.replies.reply import Pairs
 from respkv.resp import encoder
 from respkv.resp.encoder import encode
-from respkv.tunables import Tunables
 from tests.support.one_shard import OneShard
 
 

@@ -11,7 +11,7 @@ from respkv.commands.keys.sort import indirect_key_option
 from respkv.keyspace.events import GENERIC, LIST, Observer
 from respkv.keyspace.system import USERS, SystemRecord, system_key
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.reply import OK
+from respkv.replies.reply import OK
 from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.events import Observer
-from respkv.reply import NullArray, Pairs, RespError
-from respkv.tunables import Tunables
+from respkv.replies.reply import NullArray, Pairs, RespError
 from tests.support.error_texts import NOT_FLOAT, NOT_INTEGER, NOT_POSITIVE, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from respkv.keyspace.events import STREAM, Observer
-from respkv.reply import NULL_ARRAY, OK, PairMap
+from respkv.replies.reply import NULL_ARRAY, OK, PairMap
 from tests.support.one_shard import NOW_MS, OneShard
 
 READ = "XREADGROUP GROUP g a STREAMS s >"

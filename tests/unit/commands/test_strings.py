@@ -8,7 +8,7 @@ import pytest
 
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import resolve
-from respkv.reply import OK, RespError
+from respkv.replies.reply import OK, RespError
 from tests.support.error_texts import NOT_FLOAT, NOT_INTEGER, OVERFLOW, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import NOW_MS, OneShard
 

@@ -12,7 +12,7 @@ import respkv.server.commands  # noqa: F401  (fills the table)
 from respkv.commands.core import describe, syntax
 from respkv.commands.core.syntax import Argument, parse
 from respkv.commands.core.table import Spec, all_specs
-from respkv.reply import OrderedSet, Simple
+from respkv.replies.reply import OrderedSet, Simple
 
 SPECS = [spec for each in all_specs() for spec in (each, *describe.children(each))]
 # Redis declares no arguments for these commands, although their arity requires some.

@@ -10,7 +10,7 @@ import respkv.commands  # noqa: F401  (fills the table)
 from respkv.commands.access import keys_and_access
 from respkv.commands.core import describe, table
 from respkv.commands.core.table import COMMANDS, KeySpec, command, counted_keys, find, resolve, spec_keys
-from respkv.reply import OrderedSet, RespError, Simple
+from respkv.replies.reply import OrderedSet, RespError, Simple
 from respkv.resp.encoder import encode
 
 

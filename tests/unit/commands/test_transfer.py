@@ -15,7 +15,7 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.rdb import dump
 from respkv.keyspace.values import LIST, STRING
-from respkv.reply import OK, RespError, Simple
+from respkv.replies.reply import OK, RespError, Simple
 from respkv.storage.record import encode_puts
 from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import NOW_MS, OneShard

@@ -11,7 +11,7 @@ from respkv.cluster.join import JoinRequest
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError, Live, load
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.server.commands import cluster_join
 from respkv.server.identity.endpoints import Endpoints
 from tests.support.peer_services import FakePeers

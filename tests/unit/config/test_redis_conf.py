@@ -8,12 +8,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from respkv import health, quoting
+from respkv import health
 from respkv.cli.credentials import masked
 from respkv.config import Config, ConfigError, Live, load
 from respkv.config.redis_conf import Reader
 from respkv.config.redis_flags import redis_flags
 from respkv.config.rewrite import rewritten
+from respkv.text import quoting
 
 
 @pytest.fixture(autouse=True)

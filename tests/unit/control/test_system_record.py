@@ -6,7 +6,7 @@ import pytest
 
 from respkv.control.system_record import SystemRecordClient
 from respkv.keyspace.system import NONE, SystemRecord
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from tests.support.system_record import Shard
 
 CURRENT = SystemRecord(5, b"old")

@@ -19,7 +19,7 @@ from respkv.documents.codec import (
     serialize,
     serialize_each,
 )
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 
 
 @pytest.mark.parametrize(

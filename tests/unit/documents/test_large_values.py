@@ -17,7 +17,7 @@ from respkv.documents import pieces
 from respkv.documents.codec import DEPTH_MAX, ONE_STEP_BYTES_MAX, compact, indented, parse, serialize
 from respkv.documents.lazy_free import free_unused
 from respkv.keyspace.collections.documents import DocumentValue
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from tests.support.one_shard import OneShard
 
 AWKWARD = rb'{"a":1,"":[[],{},"],\\\"{",2],"b,":"\\","a":{"c":[1,[2,3]],"d":0,"c":[4,{"e":5,"f":6}]},"g":[7,8]}'

@@ -11,7 +11,7 @@ from respkv.documents.codec import DOCUMENT_BYTES_MAX, serialize, serialize_each
 from respkv.documents.grammar import NESTING_MAX
 from respkv.documents.paths import PATH_BYTES_MAX, compile_path
 from respkv.documents.selectors import WORK_MAX, Budget
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 
 DOCUMENT = {"a": {"x": 1, "b": {"x": 2}}, "n": [10, 11, 12, 13], "x": 0, "1": 3, "a:b-c": 4, "$ref": 5, "é": 6,
             "a.b c": 7, "q\"'\\": 8, "": 9}  # fmt: skip

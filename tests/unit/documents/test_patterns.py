@@ -14,7 +14,7 @@ from respkv.documents import patterns
 from respkv.documents.matcher import Matcher
 from respkv.documents.paths import compile_path
 from respkv.documents.patterns import PATTERN_LENGTH_MAX, contains_pattern
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 
 UUID = "-".join(f"([0-9a-f]){{{count}}}" for count in (8, 4, 4, 4, 12))
 

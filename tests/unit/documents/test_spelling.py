@@ -8,7 +8,7 @@ import pytest
 
 from respkv.documents.codec import DOCUMENT_BYTES_MAX, compact, parse
 from respkv.documents.paths import compile_path
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 
 
 def values(path: str, document: object) -> list[object]:

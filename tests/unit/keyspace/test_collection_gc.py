@@ -12,12 +12,12 @@ from unittest.mock import patch
 import pytest
 
 from respkv.commands.core.table import resolve
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.missing_pages import missing_pages
 from respkv.keyspace.collections.orphans import CHECKS_PER_STEP, PAGES_MAX, Orphans, remove_orphans
 from respkv.keyspace.system import PAGES_BUCKET, is_name, parse_page_key
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.storage.errors import Damaged
-from respkv.tunables import Tunables
 from tests.support.engines import compact
 from tests.support.one_shard import OneShard
 

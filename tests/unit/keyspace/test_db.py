@@ -16,7 +16,7 @@ from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.db import NO_EXPIRY
 from respkv.keyspace.digest import Digest, digest, digest_of_value
 from respkv.keyspace.values import LIST
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.storage.record import encode_puts
 from tests.support.one_shard import NOW_MS, OneShard
 

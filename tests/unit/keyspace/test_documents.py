@@ -12,7 +12,7 @@ import pytest
 from respkv.documents.codec import serialize
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.digest import digest_of_value
-from respkv.reply import OK, Simple
+from respkv.replies.reply import OK, Simple
 from tests.support.one_shard import OneShard
 
 

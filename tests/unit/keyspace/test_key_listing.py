@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace import keys as listing
 from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotRecord
 from respkv.storage.bitcask import deadlines
 from respkv.storage.rocksdb import listing as rocksdb_listing
 from respkv.storage.rocksdb.database import Database
-from respkv.tunables import Tunables
 from tests.support.line_counts import lines_of
 from tests.support.one_shard import NOW_MS, OneShard
 

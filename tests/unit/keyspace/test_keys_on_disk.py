@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.transfer.dumping import live_keys
+from respkv.constants.tunables import Tunables
 from respkv.control.verification.leader import next_range
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
 from respkv.keyspace.collections.sets import SetValue
@@ -19,7 +20,6 @@ from respkv.keyspace.system import PAGES_BUCKET, script_key
 from respkv.keyspace.victims import keys_bytes
 from respkv.shard.state.machine import Machine
 from respkv.storage.errors import Damaged
-from respkv.tunables import Tunables
 from tests.support.clock import stopped_clock
 from tests.support.engines import compact
 from tests.support.one_shard import NOW_MS, OneShard

@@ -13,13 +13,13 @@ from unittest.mock import patch
 import pytest
 
 from respkv.commands.core.table import resolve
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.streams import StreamValue
-from respkv.reply import PairMap, RespError
-from respkv.tunables import Tunables
+from respkv.replies.reply import PairMap, RespError
 from tests.support.one_shard import NOW_MS, OneShard
 from tests.support.seeds import seeds
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.db import Db
@@ -17,12 +18,11 @@ from respkv.keyspace.events import Observer
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.slots import SlotRecord
 from respkv.keyspace.values import BLOOM, STRING
-from respkv.reply import NULL_ARRAY, OrderedSet, RespError
+from respkv.replies.reply import NULL_ARRAY, OrderedSet, RespError
 from respkv.shard.protocol.migration import DropKeys, request_args
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.protocol.transaction import WATCH_OP
-from respkv.tunables import Tunables
 from tests.support.one_leader import Leader, leading, ops, puts, transaction, watched
 from tests.support.one_shard import OneShard
 from tests.support.type_samples import SAMPLES, commands

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from respkv.keyspace.collections import field_pages
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from tests.support.one_shard import OneShard
 
 

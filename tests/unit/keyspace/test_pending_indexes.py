@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.pending import CHUNK_KEYS_MAX, SortedKeys
 from respkv.keyspace.collections.streams import PendingSummary, StreamValue
 from respkv.keyspace.suspension import ReadTooSlow
-from respkv.reply import RespError
-from respkv.tunables import Tunables
+from respkv.replies.reply import RespError
 from tests.support.one_leader import Leader, leading, ops
 from tests.support.seeds import seeds
 from tests.support.stream_rows import count_rows

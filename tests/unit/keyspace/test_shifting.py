@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.shifting import shifted_row
 from respkv.storage.batch import Batch
 from respkv.storage.engine import Row
 from respkv.storage.record import Record
-from respkv.tunables import Tunables
 from tests.support.one_shard import NOW_MS, OneShard
 
 

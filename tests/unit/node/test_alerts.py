@@ -8,10 +8,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from respkv.cluster.topology import Node, Topology
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.net.resolver import LookupFailed
 from respkv.node.alerts import PREPARED_FIRST_S, REPEAT_S, MajorityLog, PreparedLog
 from respkv.peers.link_failures import LinkFailure, connect_failure, tls_failure
-from respkv.tunables import DEFAULT_TUNABLES
 
 FIRST_S = DEFAULT_TUNABLES.no_majority_log_after_s
 TOPOLOGY = Topology.build([Node(f"n{i}", f"10.0.0.{i}", 1, 2, 3) for i in (1, 2, 3)], shards=1, replicas=3)

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.node.idle_journal import IdleJournal
 from respkv.raft import receipt
 from respkv.raft.journal import Journal
 from respkv.raft.journal_reader import read_logs
-from respkv.tunables import Tunables
 from tests.support.clock import ManualTime
 from tests.support.fault_disk import FaultDisk
 

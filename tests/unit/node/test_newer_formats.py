@@ -9,6 +9,7 @@ import pytest
 
 from respkv.cli import check
 from respkv.config import ConfigError, load
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.node import node
@@ -16,7 +17,6 @@ from respkv.node.identity import manifest
 from respkv.raft.journal import Journal
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.errors import Damaged, NewerFormat
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.unit.node.support import files, set_version
 

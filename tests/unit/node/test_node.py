@@ -14,6 +14,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from respkv.config import load
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.node.core import NodeCore
 from respkv.node.heap import free_closed_engines
 from respkv.node.node import Node, _log_cannot_start
@@ -22,7 +23,6 @@ from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.segment import JournalCorrupt
 from respkv.storage.errors import Damaged, Locked
 from respkv.system.clock import SYSTEM_CLOCK
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support import virtual_time
 from tests.support.clock import stopped_clock
 from tests.support.cluster import free_ports

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from respkv.address import HostPort
 from respkv.cluster import map_store
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
@@ -21,6 +20,7 @@ from respkv.fileio.disk import Disk
 from respkv.net import resolver
 from respkv.node import own_address
 from respkv.peers.link_failures import FailureLog, connect_failure
+from respkv.text.address import HostPort
 
 OWN = "192.0.2.1"
 HOSTS = {"db1": "127.0.1.1", "db2": "192.0.2.2", "alias": "127.0.0.1", "localhost": "127.0.0.1", "public": OWN}

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config, load
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.node import standalone, startup
 from respkv.peers.connector import REDIAL_MAX_S
-from respkv.tunables import DEFAULT_TUNABLES
 
 ELSEWHERE = "192.0.2.1"  # reserved for documentation
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from respkv.peers.codec import decode, encode
-from respkv.reply import NULL_ARRAY, ByProtocol, OrderedSet, Pairs, RespError, Simple, Verbatim
+from respkv.replies.reply import NULL_ARRAY, ByProtocol, OrderedSet, Pairs, RespError, Simple, Verbatim
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ from unittest.mock import Mock
 import pytest
 from structlog.testing import capture_logs
 
-from respkv.address import HostPort
 from respkv.cluster.topology import Node, Topology
 from respkv.config import ConfigError
 from respkv.net import resolver
@@ -26,6 +25,7 @@ from respkv.peers.link_failures import (
     LinkFailure,
 )
 from respkv.server.metrics.prometheus import Metrics, serve
+from respkv.text.address import HostPort
 from tests.support.clock import LONG_S
 from tests.support.loop import in_a_loop, until
 from tests.unit.peers.links import End, changed, end_with, peer_ports, started

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.disk import Disk
 from respkv.raft.journal import Journal
 from respkv.raft.log import ShardLog
-from respkv.tunables import Tunables
 from tests.support.fault_disk import FaultDisk
 
 SEGMENT_BYTES = 4096

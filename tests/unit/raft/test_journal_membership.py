@@ -12,6 +12,7 @@ from respkv.cluster import map_store
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Shard, Topology
 from respkv.config import Config, load
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.raft.configuration import Configuration, Indexed
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
@@ -19,7 +20,6 @@ from respkv.raft.journal_reader import ForeignJournal, read_logs
 from respkv.raft.log import Tombstone, VoterStatus
 from respkv.raft.segment import list_segments
 from respkv.shard.replica.journal_opening import open_journal
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.support.fault_disk import FaultDisk
 from tests.support.shard import fail

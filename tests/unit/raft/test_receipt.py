@@ -6,12 +6,12 @@ from random import Random
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.reader import BLOCK_BYTES
 from respkv.raft.journal import Journal
 from respkv.raft.journal_reader import check, read_logs
 from respkv.raft.receipt import NAME, read_receipt
 from respkv.raft.segment import FRAME, JournalCorrupt, list_segments, scan
-from respkv.tunables import Tunables
 from tests.support.damage import Damage, read_errors
 from tests.support.fault_disk import FaultDisk, PowerLossDisk, ProcessDied
 from tests.support.seeds import seeds

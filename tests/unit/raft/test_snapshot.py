@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.raft.messages import (
     SNAPSHOT_ACK,
     SNAPSHOT_BEGIN,
@@ -36,7 +37,6 @@ from respkv.shard.replica.snapshots import RETRY_MAX_S, RETRY_S, Snapshots, chun
 from respkv.storage.engine import SnapshotFile
 from respkv.system import platform
 from respkv.system.clock import Clock
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime
 from tests.support.fault_disk import FaultDisk
 

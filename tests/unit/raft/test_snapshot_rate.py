@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.raft.messages import SNAPSHOT_ACK, SNAPSHOT_CHUNK, SnapshotAck
 from respkv.raft.snapshot import CHUNK_BYTES, STALLED_S
 from respkv.shard.replica.snapshots import RateLimit, Snapshots
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime
 
 SIZE = 64 * CHUNK_BYTES

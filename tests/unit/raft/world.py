@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from respkv.constants.tunables import Tunables
 from respkv.peers.codec import decode, encode
 from respkv.raft.chunking import PIECE
 from respkv.raft.configuration import CONFIGURATION, UNKNOWN, Configuration, Indexed
@@ -32,7 +33,6 @@ from respkv.raft.messages import ACK, APPEND, SNAPSHOT_ACK, Append
 from respkv.raft.timing import Timing
 from respkv.raft.validation import check
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 from tests.sim.checks.invariants import Broken
 from tests.sim.replica import SortedNodes
 from tests.support.fault_disk import PowerLossDisk

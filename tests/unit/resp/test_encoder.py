@@ -7,7 +7,7 @@ from typing import Any
 import hiredis
 import pytest
 
-from respkv.reply import NULL_ARRAY, OK, ByProtocol, OrderedSet, Pairs, Push, RespError, Simple, Verbatim
+from respkv.replies.reply import NULL_ARRAY, OK, ByProtocol, OrderedSet, Pairs, Push, RespError, Simple, Verbatim
 from respkv.resp import encoder
 from respkv.resp.encoder import encode, encode_checked, encode_collection, encode_commands, free_gradually
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import Stemmer
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search import declaring
 from respkv.search.declaring import create_command, parse_alter, parse_create
 from respkv.search.schema import Definition, NumericField, TagField, TextField, VectorField

@@ -8,13 +8,13 @@ import pytest
 
 from respkv.commands.core.table import resolve
 from respkv.commands.search.introspection import TAG_VALUES_MAX
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT
-from respkv.reply import OK, ByProtocol, OrderedSet, RespError
+from respkv.replies.reply import OK, ByProtocol, OrderedSet, RespError
 from respkv.search import catalog
 from respkv.storage.conversion import convert
 from respkv.storage.opening import open_engine
-from respkv.tunables import Tunables
 from tests.support.one_shard import OneShard
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from respkv.reply import RespError, Simple
+from respkv.replies.reply import RespError, Simple
 from tests.support import aggregation
 from tests.support.searching import vector
 

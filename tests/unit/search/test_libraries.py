@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search import libraries
 
 

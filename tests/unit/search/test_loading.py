@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search.declaring import parse_create
 from respkv.search.loading import load, load_all
 

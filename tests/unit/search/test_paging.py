@@ -10,12 +10,12 @@ import msgspec
 import pytest
 from pyroaring import BitMap
 
-from respkv.reply import RespError
+from respkv.constants.tunables import Tunables
+from respkv.replies.reply import RespError
 from respkv.search import searching
 from respkv.search.excerpt import Excerpt
 from respkv.search.index.scoring import Statistics
 from respkv.search.view import View
-from respkv.tunables import Tunables
 from tests.support.searching import Shards, keys_of
 
 SCHEMA = "t TEXT n NUMERIC g TAG"

@@ -9,7 +9,7 @@ import pytest
 
 from respkv.documents.codec import serialize
 from respkv.keyspace.collections import document_pages
-from respkv.reply import OK
+from respkv.replies.reply import OK
 from respkv.search.contents import Contents
 from tests.support.one_shard import OneShard
 

@@ -7,7 +7,7 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search.query.parser import parse_query, read_geo_filter, read_params
 from respkv.search.query.tree import (
     Affix,

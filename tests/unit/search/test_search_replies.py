@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from respkv.reply import Simple
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
+from respkv.replies.reply import Simple
 from tests.support.aggregation import arguments
 from tests.support.searching import Shards, keys_of
 

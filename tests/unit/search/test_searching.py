@@ -10,14 +10,14 @@ from zlib import crc32
 import pytest
 from msgspec.msgpack import encode
 
-from respkv.reply import OK, RespError, Simple
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.replies.reply import OK, RespError, Simple
 from respkv.search import searching
 from respkv.search.index import scoring
 from respkv.search.index.layers import Layers
 from respkv.search.index.scoring import Evidence, Statistics, combined, growth_max, score
 from respkv.search.searching import limits
 from respkv.search.view import View
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.aggregation import arguments
 from tests.support.one_shard import OneShard
 from tests.support.searching import Shards, keys_of, vector

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from pyroaring import BitMap
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search.index.vectors import open_vectors
 from tests.support.cluster import ROOT
 from tests.support.vectors import blob, no_check, put, vector_field

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from respkv.cluster.topology import Shard
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.net.schema import BadMessage
 from respkv.server.replicas.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support import virtual_time
 from tests.support.clock import stopped_clock
 from tests.support.peer_services import FakePeers

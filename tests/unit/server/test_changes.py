@@ -10,6 +10,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from respkv.acl.user import User
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace.hash_slot import slot_of
 from respkv.net.schema import BadMessage
 from respkv.resp.encoder import encode
@@ -18,7 +19,6 @@ from respkv.server.events.peer_messages import CHANGED, PEER_BYTES_MAX, PeerMess
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.session.session import Session
 from respkv.server.session.subscriptions import Subscriptions
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime
 from tests.support.peer_services import FakePeers
 

@@ -13,7 +13,7 @@ from respkv.commands.core.table import Growth
 from respkv.config import Config
 from respkv.keyspace.system import SystemRecord
 from respkv.node.reset_users import REQUEST_FILE, ResetRequests, Result
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.server.auth.access import Access
 from respkv.shard.pipeline.batching.admission import Restriction
 from tests.support import virtual_time

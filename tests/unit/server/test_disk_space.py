@@ -16,7 +16,7 @@ from respkv.commands.core.table import COMMANDS, Growth, all_specs
 from respkv.config import Config, Live
 from respkv.fileio.disk import Disk
 from respkv.keyspace.collections.streams import StreamValue
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.server.limits.disk_space import DiskSpaceMonitor, restriction_for
 from tests.support.fault_disk import FaultDisk
 from tests.support.one_shard import OneShard

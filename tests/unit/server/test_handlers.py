@@ -8,7 +8,7 @@ import pytest
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.commands.core.table import COMMANDS
-from respkv.reply import OK, Reply
+from respkv.replies.reply import OK, Reply
 from respkv.server.dispatch import handlers as handlers_module
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.debug_flags import DebugFlags

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from respkv.config.limits import Limit, OutputLimits, output_limits
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.net.schema import BadMessage
 from respkv.server.events.channels import BROADCAST_CLIENTS_MIN, Channels
 from respkv.server.events.notify import Notifier
@@ -17,7 +18,6 @@ from respkv.server.events.peer_messages import EVENT_SUBSCRIPTION, PUBLISH, RESP
 from respkv.server.events.pubsub import Messaging
 from respkv.server.session.subscriptions import CHANNEL, PATTERN
 from respkv.shard.overload.budget import Budget
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime, stopped_clock
 from tests.support.peer_services import FakePeers
 

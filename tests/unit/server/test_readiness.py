@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from respkv import errors
 from respkv.cluster import topology
 from respkv.cluster.map import Change, ClusterMap
 from respkv.config import Config
 from respkv.raft.configuration import Configuration
+from respkv.replies import errors
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import GRACE_TIMEOUTS, Readiness
 from tests.support.clock import ManualTime

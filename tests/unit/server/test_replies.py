@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from respkv import errors
 from respkv.commands.core.table import COMMANDS
-from respkv.reply import LargeBulk
+from respkv.replies import errors
+from respkv.replies.reply import LargeBulk
 from respkv.resp.limits import Limits
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection

@@ -10,13 +10,14 @@ from unittest.mock import Mock, patch
 import pytest
 from structlog.testing import capture_logs
 
-from respkv import errors
 from respkv.acl.user import default_user
 from respkv.commands.core.table import COMMANDS, Growth
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.reply import OK, RespError
-from respkv.reply_limit import backlog_full
+from respkv.replies import errors
+from respkv.replies.reply import OK, RespError
+from respkv.replies.reply_limit import backlog_full
 from respkv.resp.limits import Limits
 from respkv.server.clients.batches import CrossClientBatch
 from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
@@ -41,7 +42,6 @@ from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 from respkv.storage.fetching import Fetcher
 from respkv.system.clock import Clock
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime, stopped_clock
 
 LARGE_BYTES = DEFAULT_TUNABLES.large_value_bytes

@@ -14,7 +14,7 @@ from respkv.commands.core.table import Growth, resolve
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import SystemRecord
 from respkv.net.schema import BadMessage
-from respkv.reply import OK, RespError
+from respkv.replies.reply import OK, RespError
 from respkv.server.auth.users import USERS_ACK, USERS_RECORD
 from respkv.server.auth.users_file import has_stored_users, write_record
 from respkv.server.commands.acl import acl_deluser

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from respkv.config import Config
-from respkv.reply import OK, Reply
+from respkv.replies.reply import OK, Reply
 from respkv.server.auth.access import Access
 from respkv.server.auth.first_change import USERS_CONFIGURED
 from respkv.server.auth.users import SharedUsers

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 import respkv.server.commands  # noqa: F401 - fills the command table
-from respkv import errors
 from respkv.commands.core.table import Growth
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.shard.pipeline.batching.admission import Restriction, growth_of_runs, reduce, strictest
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 import respkv.server.commands  # noqa: F401 - fills the command table
-from respkv import errors
 from respkv.cluster.topology import Shard
-from respkv.reply import RespError
+from respkv.constants.tunables import DEFAULT_TUNABLES
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.shard.pipeline.batching.batcher import Batcher
 from respkv.shard.pipeline.blocking.blocked import BlockedClients
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.blocking import WAITING
 from respkv.shard.state.local import LocalState
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 
 BRPOP = [b"BRPOP", b"jobs", b"1"]

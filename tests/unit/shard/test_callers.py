@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from respkv import errors
+from respkv.constants.tunables import Tunables
+from respkv.replies import errors
 from respkv.server.clients.batches import PipelineBatch
 from respkv.shard.pipeline.batching.batcher import Batcher
 from respkv.shard.pipeline.callers import awaited, finish, gather, submit
-from respkv.tunables import Tunables
 from tests.support.clock import stopped_clock
 
 INCR = [b"INCR", b"key"]

@@ -12,15 +12,15 @@ import pytest
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.timeofday import TimeOfDay
 from respkv.cluster.topology import Node, Topology
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace import rdb
 from respkv.keyspace.values import STRING
-from respkv.reply import OK
+from respkv.replies.reply import OK
 from respkv.shard.protocol.runs import BY_OP, Ops
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.machine import Machine
 from respkv.system.clock import Clock
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.one_leader import Leader
 
 UNIX_S = 1_700_000_000.0

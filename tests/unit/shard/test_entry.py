@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace.system import are_valid, bucket_of
-from respkv.reply import OK, RespError
+from respkv.replies.reply import OK, RespError
 from respkv.shard.pipeline.batching.batcher import Batcher, ClientBatch, replace_command
 from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.pipeline.reading.reads import Read
@@ -27,7 +28,6 @@ from respkv.shard.protocol.entry import (
 from respkv.shard.protocol.runs import Ops, Puts, count_ops, decode_runs, encode_runs
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import encode, encode_puts
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.casks import CLEAR_RECORD
 from tests.support.clock import stopped_clock
 

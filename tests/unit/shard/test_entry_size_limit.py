@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 import respkv.server.commands  # noqa: F401 - registers PUBLISH
-from respkv import errors
-from respkv.reply import OK, RespError
+from respkv.constants.tunables import Tunables
+from respkv.replies import errors
+from respkv.replies.reply import OK, RespError
 from respkv.shard.protocol.runs import LargePut, Ops
 from respkv.shard.state.script_calls import NoServer
-from respkv.tunables import Tunables
 from tests.support.one_leader import Leader, leading, puts
 
 LIMIT_BYTES = 20_000

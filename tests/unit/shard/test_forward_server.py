@@ -7,7 +7,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from respkv.reply import LargeBulk
+from respkv.constants.tunables import DEFAULT_TUNABLES
+from respkv.replies.reply import LargeBulk
 from respkv.shard.pipeline.batching.backlog import Backlog
 from respkv.shard.pipeline.forwarding.forward_server import Forwarded, Responder
 from respkv.shard.protocol.messages import (
@@ -19,7 +20,6 @@ from respkv.shard.protocol.messages import (
     ReadResponse,
     Response,
 )
-from respkv.tunables import DEFAULT_TUNABLES
 
 
 @pytest.mark.parametrize(

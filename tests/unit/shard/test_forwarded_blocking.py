@@ -9,10 +9,11 @@ import pytest
 from structlog.testing import capture_logs
 
 import respkv.server.commands  # noqa: F401 - fills the command table
-from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.commands.core.table import Growth
-from respkv.reply import NULL_ARRAY, RespError
+from respkv.constants.tunables import DEFAULT_TUNABLES
+from respkv.replies import errors
+from respkv.replies.reply import NULL_ARRAY, RespError
 from respkv.shard.pipeline.batching.admission import reduce
 from respkv.shard.pipeline.batching.batcher import Batcher
 from respkv.shard.pipeline.blocking.blocked import BlockedClients
@@ -23,7 +24,6 @@ from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import AS_OP, Ops, sent_by
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.local import LocalState
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.support.one_leader import leading
 

@@ -10,7 +10,7 @@ import pytest
 
 from respkv.cluster.topology import Shard
 from respkv.raft.configuration import Configuration
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block
 from respkv.shard.protocol.messages import APPLIED, FORWARDED, READ_DONE, REFUSED, STEPPED_DOWN
 from respkv.shard.protocol.validation import checked_runs

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.protocol.entry import encode_replies
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, NOT_APPLIED, READ, READ_DONE
 from respkv.shard.protocol.runs import Ops, encode_runs

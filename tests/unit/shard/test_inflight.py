@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 import pytest
 
 import respkv.commands  # noqa: F401 - fills the table
-from respkv import errors
+from respkv.replies import errors
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.batching.inflight import LEADERS_MAX, Awaiting, InFlightBatches, Proposal
 from respkv.shard.pipeline.callers import Caller

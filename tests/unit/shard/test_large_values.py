@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft import chunking
 from respkv.raft.journal import Journal
 from respkv.shard.pipeline.batching.backlog import Backlog
@@ -19,7 +20,6 @@ from respkv.shard.protocol import large_values
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
-from respkv.tunables import Tunables
 from tests.support.fault_disk import FaultDisk
 
 SMALL_SLICES = Tunables(append_slice_bytes=3000, value_chunk_bytes=1000)

@@ -10,7 +10,7 @@ import pytest
 
 from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.reply import Simple
+from respkv.replies.reply import Simple
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 from tests.support.one_leader import Leader, leading
 

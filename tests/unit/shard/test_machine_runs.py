@@ -13,7 +13,7 @@ from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import EXPIRED, GENERIC, MISS, STRING, Event, Observer
 from respkv.keyspace.usage import Frequency
-from respkv.reply import OK, RespError
+from respkv.replies.reply import OK, RespError
 from respkv.shard.protocol.cross_shard import VALIDATE_OP
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.journal import Journal
 from respkv.raft.log import ENTRY_OVERHEAD_BYTES
 from respkv.shard.replica import maintenance
 from respkv.shard.replica.replica import Replica
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Columns, encode_puts
-from respkv.tunables import Tunables
 from tests.support.clock import ManualTime
 from tests.support.fault_disk import FaultDisk
 from tests.support.lone_replica import lone_replica, small_config

@@ -9,13 +9,13 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace import rdb
 from respkv.keyspace.suspension import CHUNK_ITEMS, ReadTooSlow
 from respkv.keyspace.values import HASH, LIST, SORTED_SET
 from respkv.shard.protocol.runs import Ops, sent_by
 from respkv.shard.protocol.transaction import exec_args
 from respkv.storage.batch import Batch
-from respkv.tunables import Tunables
 from tests.support.one_leader import leading
 
 CHUNKS = 3

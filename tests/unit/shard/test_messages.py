@@ -14,7 +14,7 @@ from respkv.raft import messages
 from respkv.raft import validation as raft_validation
 from respkv.raft.chunking import LAST, PIECE
 from respkv.raft.log import NO_OP, ShardLog
-from respkv.reply import ByProtocol, LargeBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
+from respkv.replies.reply import ByProtocol, LargeBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
 from respkv.shard.protocol import messages as shard_messages
 from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import Origin, Written, encode_entry, encode_replies

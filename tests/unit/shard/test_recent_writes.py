@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import random
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.shard.state.recent_writes import RecentWrites
 from respkv.storage.batch import Columns
-from respkv.tunables import DEFAULT_TUNABLES
 
 
 def test_the_history_is_exact_within_its_limit_and_hides_no_write_beyond_it() -> None:

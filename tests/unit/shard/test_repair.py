@@ -10,6 +10,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from respkv.cluster.topology import Shard
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.raft.journal import Journal
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.journal_reader import ForeignJournal
@@ -19,7 +20,6 @@ from respkv.shard.pipeline.callers import Caller
 from respkv.shard.replica.errors import StartError
 from respkv.shard.replica.journal_opening import open_journal
 from respkv.shard.replica.quarantine import quarantine_directory, quarantines_of
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime, stopped_clock
 from tests.support.damaged_replica import lay_out
 from tests.support.fault_disk import FaultDisk

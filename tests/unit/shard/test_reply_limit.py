@@ -10,14 +10,21 @@ from typing import Any
 import pytest
 
 from respkv.commands.keys.transfer import payload_of
-from respkv.reply import OK, ByProtocol, LargeBulk, OrderedSet, PairMap, Pairs, RespError
-from respkv.reply_limit import CLIENT_BYTES_MAX, ELEMENT_BYTES, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
+from respkv.constants.tunables import Tunables
+from respkv.replies.reply import OK, ByProtocol, LargeBulk, OrderedSet, PairMap, Pairs, RespError
+from respkv.replies.reply_limit import (
+    CLIENT_BYTES_MAX,
+    ELEMENT_BYTES,
+    LARGE_REPLY_BYTES,
+    backlog_full,
+    size_of,
+    too_large,
+)
 from respkv.shard.pipeline.batching.backlog import Backlog, ReplyBudget
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted
-from respkv.tunables import Tunables
 from tests.support.one_leader import Leader, leading, ops, transaction
 from tests.support.one_shard import OneShard
 

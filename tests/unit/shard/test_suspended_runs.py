@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.suspension import ReadTooSlow
 from respkv.keyspace.usage import LFU_INIT, Frequency
@@ -16,7 +17,6 @@ from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Record
-from respkv.tunables import Tunables
 from tests.support.one_leader import leading
 
 

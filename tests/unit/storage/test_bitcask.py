@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.check import check
 from respkv.storage.bitcask.frame import SEAL_MAGIC
 from respkv.storage.bitcask.keydir import locate, locate_all
 from respkv.storage.errors import Damaged, Failed, Locked
 from respkv.storage.record import Columns, Record, encode_puts
-from respkv.tunables import Tunables
 from tests.support.casks import contents, each_merge_strategy
 from tests.support.fault_disk import Call, FaultDisk
 

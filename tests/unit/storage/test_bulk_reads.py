@@ -9,11 +9,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.fileio.reader import read_once
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bulk_reads import BULK_BYTES
 from respkv.system import platform
-from respkv.tunables import Tunables
 from tests.support.engine_data import frozen_contents
 from tests.support.fault_disk import FaultDisk
 

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.storage import batch, record
 from respkv.storage import delta as delta_format
 from respkv.storage.batch import Patch
@@ -27,7 +28,6 @@ from respkv.storage.columns import LARGE_BYTES, SIZE_MASK
 from respkv.storage.delta import EXPIRY_MAX
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Record
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.casks import CLEAR_RECORD, abandon, contents, each_merge_strategy
 from tests.support.fault_disk import FaultDisk
 

@@ -9,11 +9,11 @@ from collections.abc import Iterable
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.storage.bitcask.deadlines import Deadlines
 from respkv.storage.bitcask.keydir import Keydir
 from respkv.storage.bitcask.table import leaves_of
 from respkv.storage.engine import SCAN_KEYS_MAX
-from respkv.tunables import Tunables
 from tests.support.seeds import seeds
 
 LAYOUTS = pytest.mark.parametrize("buckets", [1, 300], ids=["one hash tag", "many slots"])

@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.storage.bitcask import loading
 from respkv.storage.bitcask.bitcask import Bitcask
-from respkv.tunables import Tunables
 from tests.support.casks import packed_count
 
 

@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from respkv.histogram import Histogram
+from respkv.constants.tunables import Tunables
+from respkv.reporting.histogram import Histogram
 from respkv.shard.state.recent_writes import RecentWrites
 from respkv.shard.state.watches import KEYS_BYTES_MAX, Watches
 from respkv.storage import delta
@@ -24,7 +25,6 @@ from respkv.storage.fetching import Fetcher
 from respkv.storage.opening import ENGINES
 from respkv.storage.overlay import Overlay
 from respkv.storage.record import STRING, Record
-from respkv.tunables import Tunables
 from tests.support.clock import stopped_clock
 from tests.support.one_shard import OneShard
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.storage.bitcask import maintenance, merge, slices
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.check import check
 from respkv.storage.columns import LARGE_BYTES
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Columns, encode_puts
-from respkv.tunables import Tunables
 from tests.support.casks import contents, each_merge_strategy, keep_up
 from tests.support.fault_disk import Call, FaultDisk, Hook
 

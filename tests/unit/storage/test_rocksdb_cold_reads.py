@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from respkv.histogram import Histogram
 from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.values import ColdRead
+from respkv.reporting.histogram import Histogram
 from respkv.storage.delta import flagged
 from respkv.storage.errors import Damaged
 from respkv.storage.opening import open_engine

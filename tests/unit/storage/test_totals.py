@@ -7,10 +7,10 @@ from sys import getsizeof
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.storage.bitcask.keydir import Keydir
 from respkv.storage.bitcask.totals import Spans, Total
 from respkv.storage.record import TOMBSTONE_FIELD
-from respkv.tunables import Tunables
 
 BUCKETS = 1500
 GROUPS = [range(1000), range(1003, BUCKETS)]

@@ -22,7 +22,7 @@ import hiredis
 
 from respkv.admin.transfer import files
 from respkv.admin.transfer.files import FileError
-from respkv.quoting import UnbalancedQuotesError, split_words
+from respkv.text.quoting import UnbalancedQuotesError, split_words
 
 MANIFEST_BYTES_MAX: Final = 1 << 20
 _SHORT_BYTES: Final = 2048

@@ -36,19 +36,19 @@ from respkv.admin.transfer.target.indexes import WITHOUT_EFFECT, changes_indexes
 from respkv.admin.transfer.target.pieces import restoring
 from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_name
 from respkv.commands.core.table import COMMANDS, resolve
-from respkv.errors import KnownError
 from respkv.keyspace import rdb
 from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.rdb.strings import UNLIMITED, Reader
 from respkv.keyspace.rdb.values import STRING_CODE
 from respkv.keyspace.system import DATABASES_MAX, LAYOUT
-from respkv.printable import printable
-from respkv.reply import RespError
+from respkv.replies.errors import KnownError
+from respkv.replies.reply import RespError
 from respkv.shard.protocol.operations import can_run
 from respkv.shard.protocol.runs import command_of, sent_by
 from respkv.storage.errors import StorageError
 from respkv.storage.opening import open_engine
 from respkv.system.clock import SYSTEM_CLOCK
+from respkv.text.printable import printable
 
 _BATCH_COMMANDS: Final = 1000
 _BATCH_BYTES: Final = 1 << 20

@@ -15,7 +15,7 @@ from respkv.admin.transfer.declarations import Command, declarations_of
 from respkv.admin.transfer.dumping import DumpedKey, live_keys
 from respkv.admin.transfer.rewriting import error_in
 from respkv.keyspace.values import STRING
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
 from respkv.shard.protocol.operations import SWEEP_OP
 from respkv.shard.protocol.runs import Ops

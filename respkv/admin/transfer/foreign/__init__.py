@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from respkv.admin.transfer.declarations import ALIAS_ADD, CREATE, Converted, describe_refused
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search.declaring import create_command, parse_create
 
 

@@ -42,11 +42,11 @@ from respkv.admin.transfer.target.connection import Target, TargetUnavailable, h
 from respkv.admin.transfer.target.indexes import changes_indexes, replay_index_change
 from respkv.admin.transfer.target.pieces import restoring
 from respkv.admin.transfer.target.unsupported import unsupported_name, unsupported_reason
-from respkv.errors import KnownError
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.keyspace.hash_slot import slot_of
-from respkv.printable import counted, printable
+from respkv.replies.errors import KnownError
 from respkv.system.clock import SYSTEM_CLOCK
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.text.printable import counted, printable
 
 _BATCH_WRITES: Final = 4000
 _BATCH_BYTES: Final = 8 << 20

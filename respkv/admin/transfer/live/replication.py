@@ -36,8 +36,8 @@ from respkv.admin.transfer.live.protocol import (
 )
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.source import CannotContinue
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.fileio.disk import naming
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 TIMEOUT_S: Final = 60.0
 _ACK_EVERY_S: Final = 1.0

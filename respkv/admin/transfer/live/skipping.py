@@ -22,7 +22,7 @@ from respkv.admin.transfer.target.indexes import changes_indexes
 from respkv.admin.transfer.target.unsupported import out_of_range, unsupported_name
 from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import COMMANDS, resolve
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 _GLOBAL: Final = (b"FLUSHALL", b"FUNCTION", b"SCRIPT", b"SWAPDB")  # they do not depend on the selected database
 _REPLACING: Final = (b"SET", b"SETEX", b"PSETEX", b"GETSET", b"MSET", b"MSETEX", b"RESTORE", b"JSON.SET", b"JSON.MSET")

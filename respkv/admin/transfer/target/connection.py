@@ -22,8 +22,8 @@ from respkv.admin.client import Address, ClientError, Outcome, error_code, is_tr
 from respkv.admin.overview import gather, own_address, query_node
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.admin.transfer.rewriting import error_in
-from respkv.errors import busy_key
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
+from respkv.replies.errors import busy_key
 
 _BATCH_BYTES: Final = 1 << 20
 _TRIES: Final = 5  # the fewest attempts per command

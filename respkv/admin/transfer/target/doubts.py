@@ -14,7 +14,7 @@ from respkv.admin.transfer.equality import TTL_SLACK_MS, is_same_dump
 from respkv.admin.transfer.files import Declaration, Item, Key, Position
 from respkv.admin.transfer.pipeline import checked
 from respkv.admin.transfer.target.connection import Target, TargetError
-from respkv.printable import printable
+from respkv.text.printable import printable
 
 
 def check_written(target: Target[Position], item: Item) -> None:

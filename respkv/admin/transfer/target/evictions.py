@@ -18,8 +18,8 @@ from respkv.admin.overview import NodeStatus, gather
 from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.target.connection import TargetError
 from respkv.keyspace.victims import EMPTY_BYTES
-from respkv.printable import counted
 from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.text.printable import counted
 
 _APPLY_TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.1

@@ -23,9 +23,9 @@ from respkv.admin.transfer.target.indexes import describe_rejected, is_skippable
 from respkv.admin.transfer.target.pieces import is_large, restoring
 from respkv.admin.transfer.target.tally import Tally
 from respkv.admin.transfer.target.unsupported import Unsupported
-from respkv.errors import KnownError, busy_key
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.values import KEY_BYTES_MAX
+from respkv.replies.errors import KnownError, busy_key
 
 OnExisting = Literal["fail", "keep", "replace"]
 """What an import does with a key, library, index or alias that the target already has."""

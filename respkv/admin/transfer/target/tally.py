@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from respkv.admin.transfer.source import START_AGAIN
-from respkv.printable import counted
+from respkv.text.printable import counted
 
 
 @dataclass

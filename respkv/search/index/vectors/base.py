@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from pyroaring import BitMap
 
-from respkv import errors
 from respkv.keyspace.suspension import Check
+from respkv.replies import errors
 from respkv.search.arrays import Array, np
 from respkv.search.libraries import vectors_unavailable
 from respkv.search.schema import Component, VectorField

@@ -27,7 +27,7 @@ from respkv.commands.waiting import wait_of
 from respkv.config.live import Live
 from respkv.keyspace.system import check_keys
 from respkv.peers.link import Link
-from respkv.reply import QUEUED, RespError
+from respkv.replies.reply import QUEUED, RespError
 from respkv.resp.encoder import OK, encode
 from respkv.server.auth.renaming import Renamed, original
 from respkv.server.clients.batches import PipelineBatch

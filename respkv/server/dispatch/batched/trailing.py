@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from respkv.commands.core.table import COMMANDS
 from respkv.peers.link import Link
-from respkv.reply import Reply, RespError
+from respkv.replies.reply import Reply, RespError
 from respkv.resp.encoder import encode
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection

@@ -13,10 +13,10 @@ from __future__ import annotations
 from operator import ge
 from typing import NamedTuple
 
-from respkv import errors
 from respkv.commands.core.args import integer, parse_timeout_ms
 from respkv.raft.group import Group
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.batched.keyed import KeyedCommand

@@ -28,9 +28,9 @@ from typing import Any, Final
 
 import msgspec
 
-from respkv import errors
 from respkv.commands.core.table import COMMANDS
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.departed import commands_to_finish

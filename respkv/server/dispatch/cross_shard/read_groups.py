@@ -23,8 +23,8 @@ from typing import Any, Final, NamedTuple
 
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import prefix_of
-from respkv.reply import Reply
-from respkv.reply_limit import check_size, size_of
+from respkv.replies.reply import Reply
+from respkv.replies.reply_limit import check_size, size_of
 from respkv.server.dispatch.cross_shard.reads import applied_indexes, was_current_at_start
 from respkv.server.dispatch.multi_step import MultiStepCall, SlotsMoved, Steps
 from respkv.server.routing import SlotRouter

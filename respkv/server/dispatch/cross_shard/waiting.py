@@ -22,11 +22,11 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
-from respkv import errors
 from respkv.commands.streams.streams import reading_of
 from respkv.commands.waiting import Wait, undo_pop_command, with_keys, with_streams
 from respkv.keyspace.system import prefix_of
-from respkv.reply import NULL_ARRAY, Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.dispatch.blocking import Arrival, ShardWait
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute

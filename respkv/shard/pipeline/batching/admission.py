@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Literal, get_args
 
 from respkv.commands.core.table import Growth
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Sink
 from respkv.shard.protocol.operations import growth_of

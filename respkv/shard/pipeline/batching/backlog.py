@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from respkv.reply_limit import ALLOWANCE_BYTES, backlog_full, overflows
+from respkv.replies.reply_limit import ALLOWANCE_BYTES, backlog_full, overflows
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.protocol.blocking import BLOCK_OP, WITHDRAW_OP
 from respkv.shard.protocol.operations import REFUSED_OP, can_read

@@ -13,8 +13,9 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, repeat
 from typing import Any, NamedTuple
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import bucket_of
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.protocol.large_values import split_columns
 from respkv.shard.protocol.operations import can_read
@@ -22,7 +23,6 @@ from respkv.shard.protocol.runs import Ops, Puts, Run
 from respkv.storage.fetching import Fetch
 from respkv.storage.record import encode_puts
 from respkv.system.clock import Clock
-from respkv.tunables import Tunables
 
 TRANSFER_BYTES_PER_S = 8 << 20  # a batch's timeout grows by one second for this many bytes
 BATCH_COMMANDS_MAX = 2048  # each execution that ends within a batch divides it, in time proportional to its length

@@ -79,11 +79,11 @@ from enum import Enum, auto
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.keyspace.changes import Changes
 from respkv.peers import codec
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.shard.pipeline.batching import overdue, splitting
 from respkv.shard.pipeline.batching.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.batching.epochs import NEVER_REFUSED

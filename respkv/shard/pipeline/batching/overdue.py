@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from respkv import errors
 from respkv.commands.core.table import COMMANDS, find, spec_keys
+from respkv.replies import errors
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.operations import TRANSACTIONS, can_read, keys_of

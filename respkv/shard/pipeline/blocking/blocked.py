@@ -35,9 +35,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from respkv import errors
 from respkv.commands.waiting import undo_pop_command
-from respkv.reply import Reply, RespError
+from respkv.replies import errors
+from respkv.replies.reply import Reply, RespError
 from respkv.shard.pipeline.batching.batcher import Batcher
 from respkv.shard.pipeline.blocking.blocked_client import (
     HAS_DEADLINE,

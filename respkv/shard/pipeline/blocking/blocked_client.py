@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final
 
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 
 
 class State(Enum):

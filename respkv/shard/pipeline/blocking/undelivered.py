@@ -15,9 +15,9 @@ from typing import Any, Final
 
 import structlog
 
-from respkv import errors
 from respkv.commands.waiting import noack_ids, undo_pop_command
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.shard.pipeline.callers import Entrance, OnError, OnReply, submit
 from respkv.shard.protocol.blocking import PEEK_OP
 from respkv.shard.protocol.operations import keys_of

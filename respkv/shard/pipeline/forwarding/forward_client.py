@@ -14,10 +14,10 @@ from collections.abc import Callable
 from functools import cache
 from operator import itemgetter
 
-from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.peers.frames import Parts
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.shard.overload.costs import cheap_names
 from respkv.shard.pipeline.batching.admission import growth_of_runs, reduce
 from respkv.shard.pipeline.batching.batcher import Batcher, ClientBatch

@@ -9,10 +9,11 @@ from collections.abc import Mapping
 from itertools import repeat
 from typing import Any, NamedTuple
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.suspension import READ_S
 from respkv.peers.frames import Parts
-from respkv.reply import LargeBulk, RespError
-from respkv.reply_limit import LARGE_REPLY_BYTES, SCALARS, backlog_full, is_large, overflows, size_of
+from respkv.replies.reply import LargeBulk, RespError
+from respkv.replies.reply_limit import LARGE_REPLY_BYTES, SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.overload.budget import Budget
 from respkv.shard.overload.costs import CHEAP_S, Signature, is_cheap
 from respkv.shard.pipeline.batching.admission import Resource, Restriction, growth_of_runs, strictest
@@ -45,7 +46,6 @@ from respkv.shard.protocol.operations import can_read, count_enclosed
 from respkv.shard.protocol.runs import Ops, Run, count_commands, count_ops
 from respkv.shard.protocol.validation import check_commands, checked_runs
 from respkv.shard.state.local import LocalState
-from respkv.tunables import Tunables
 
 REPLY_BYTES_MAX = 4 << 20  # a response takes no further reads once its replies exceed this size
 

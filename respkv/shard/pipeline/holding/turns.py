@@ -18,8 +18,8 @@ from itertools import accumulate
 from math import inf
 from typing import Any, Final
 
-from respkv import errors
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.shard.overload.budget import Budget
 from respkv.shard.overload.costs import CHEAP_S, name_of
 from respkv.shard.overload.line import Line

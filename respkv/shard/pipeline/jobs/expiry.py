@@ -12,7 +12,7 @@ from typing import Final
 
 from respkv.keyspace.system import timed_key
 from respkv.raft.timing import NEVER
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.shard.pipeline.callers import Entrance, submit
 from respkv.shard.pipeline.jobs.background import Load, Throttle
 from respkv.shard.pipeline.jobs.time_recorder import TimeRecorder

@@ -8,7 +8,7 @@ from typing import Final
 
 from respkv.keyspace.system import NONE, SystemRecord
 from respkv.raft.timing import NEVER
-from respkv.reply import Reply
+from respkv.replies.reply import Reply
 from respkv.shard.pipeline.callers import Entrance, submit
 from respkv.shard.protocol.operations import system_op
 from respkv.shard.state import time_record

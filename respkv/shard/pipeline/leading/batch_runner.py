@@ -11,10 +11,10 @@ from itertools import chain
 from math import inf
 from typing import Any
 
-from respkv import errors
 from respkv.keyspace.changes import Changes
 from respkv.keyspace.suspension import SLICE_S, Check
-from respkv.reply import RespError
+from respkv.replies import errors
+from respkv.replies.reply import RespError
 from respkv.resp.encoder import free_gradually
 from respkv.shard.overload.budget import ITERATION_S, Budget
 from respkv.shard.overload.costs import delivery_s

@@ -26,13 +26,14 @@ from collections.abc import Collection, Mapping
 from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 
-from respkv import errors
 from respkv.commands.core.table import COMMANDS, resolve, spec_keys
 from respkv.commands.streams.streams import reading_of
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import prefix_of
 from respkv.peers import codec
-from respkv.reply import PairMap, RespError
-from respkv.reply_limit import size_of
+from respkv.replies import errors
+from respkv.replies.reply import PairMap, RespError
+from respkv.replies.reply_limit import size_of
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP, Block, has_trailing_replies
 from respkv.shard.protocol.cross_shard import CROSS_OP
@@ -43,7 +44,6 @@ from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Transaction, tr
 from respkv.shard.state.executor import Result
 from respkv.shard.state.scripts import runs_scripts
 from respkv.shard.state.wait_queues import is_blocking_read
-from respkv.tunables import Tunables
 
 SHORT_REPLY_BYTES: Final = 1 << 10
 """A reply up to this size is never omitted, so that other clients' large reads do not make it fail."""

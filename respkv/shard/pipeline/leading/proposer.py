@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.changes import Changes
 from respkv.peers import codec
 from respkv.raft.chunking import Body
 from respkv.raft.group import Group
-from respkv.reply_limit import size_of
+from respkv.replies.reply_limit import size_of
 from respkv.shard.pipeline.batching.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch
 from respkv.shard.pipeline.batching.inflight import InFlightBatches, Proposal
 from respkv.shard.pipeline.hooks import ServerHooks
@@ -27,7 +28,6 @@ from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
 from respkv.storage.batch import Columns
 from respkv.storage.errors import Damaged
-from respkv.tunables import Tunables
 
 
 def served_origins(result: Result, tunables: Tunables, logs_reply_to: Callable[[str], bool]) -> list[Origin]:

@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from respkv.constants.tunables import Tunables
 from respkv.raft.timing import NEVER
-from respkv.tunables import Tunables
 
 COMMAND_S: Final = 20e-6  # a leader's time for a typical command
 ROUND_TRIP_S_MIN: Final = 0.001  # even on the fastest link, a request takes both nodes' event loops

@@ -9,8 +9,8 @@ from itertools import groupby, islice
 from operator import attrgetter
 from typing import Any
 
-from respkv.reply import LargeBulk, Reply
-from respkv.reply_limit import overflows
+from respkv.replies.reply import LargeBulk, Reply
+from respkv.replies.reply_limit import overflows
 from respkv.shard.pipeline.batching.backlog import Backlog
 from respkv.shard.pipeline.callers import Caller, finish
 from respkv.storage.engine import LargeValueReader

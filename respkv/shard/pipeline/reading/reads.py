@@ -37,13 +37,13 @@ from typing import Any, Final, NamedTuple
 
 import structlog
 
-from respkv import errors
 from respkv.keyspace.suspension import READ_S, ReadTooSlow
 from respkv.keyspace.values import ChangeInFlight, ColdRead, ReadNeedsLog
 from respkv.raft.group import Group
 from respkv.raft.timing import NEVER
-from respkv.reply import RespError
-from respkv.reply_limit import BACKLOG_BYTES, backlog_full, size_of
+from respkv.replies import errors
+from respkv.replies.reply import RespError
+from respkv.replies.reply_limit import BACKLOG_BYTES, backlog_full, size_of
 from respkv.shard.overload.budget import ITERATION_S, Budget
 from respkv.shard.overload.costs import COSTLY_S, cheap_names, delivery_s, is_cheap
 from respkv.shard.pipeline.batching.backlog import Backlog

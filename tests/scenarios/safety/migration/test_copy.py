@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.peers.messages import MAP
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.slot_moves import STEP_S, finish_move, run_handover_until, stage, wait_until_staged

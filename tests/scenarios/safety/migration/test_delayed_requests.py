@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP, FinishDrop, decode_request
 from respkv.shard.protocol.operations import SWEEP_OP
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.executions import submit
 from tests.sim.mutations import finds

@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from respkv.constants.tunables import Tunables
 from respkv.control.migration.coordinator import move_of
 from respkv.control.planning import planner
 from respkv.control.planning.migration import after_handover, source_report
@@ -18,7 +19,6 @@ from respkv.keyspace.system import SystemRecord
 from respkv.shard.migration.handover import Handover, hand_over
 from respkv.shard.migration.mover import Mover
 from respkv.shard.protocol.runs import sent_by
-from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.executions import submit
 from tests.sim.slot_moves import begin_move, finish_move, submit_change

@@ -6,12 +6,12 @@ from functools import partial
 
 import pytest
 
-from respkv import errors
 from respkv.keyspace.system import SystemRecord
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.messages import APPEND
 from respkv.raft.timing import NEVER
-from respkv.reply import NULL_ARRAY, OK
+from respkv.replies import errors
+from respkv.replies.reply import NULL_ARRAY, OK
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.batching.splitting import cut
 from respkv.shard.pipeline.callers import Caller

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.slots import decode_slot_record, encode_slot_record
 from respkv.shard.protocol.migration import REFUSED, Stage, not_caught_up, request_args
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.shard.migration.support import MigrationSim, movers_paused
 
 MOVING = ("g", "c")  # both of shard 1

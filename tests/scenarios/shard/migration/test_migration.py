@@ -9,7 +9,6 @@ from unittest.mock import patch
 
 import pytest
 
-from respkv import errors
 from respkv.admin.transfer.dumping import live_keys
 from respkv.commands.core.table import Growth
 from respkv.control.planning import planner
@@ -21,7 +20,8 @@ from respkv.keyspace.slots import CopyAttempt
 from respkv.keyspace.system import PAGES_BUCKET, TIMERS_BUCKET
 from respkv.keyspace.values import ChangeInFlight
 from respkv.keyspace.victims import victims
-from respkv.reply import NULL_ARRAY, OK
+from respkv.replies import errors
+from respkv.replies.reply import NULL_ARRAY, OK
 from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
 from respkv.shard.migration import copy
 from respkv.shard.protocol.blocking import Block

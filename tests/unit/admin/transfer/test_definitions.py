@@ -8,11 +8,11 @@ from unittest.mock import Mock
 import pytest
 from hiredis import ReplyError
 
-from respkv import errors
 from respkv.admin.client import ClientError
 from respkv.admin.transfer.comparing import databases, definition_differences
 from respkv.admin.transfer.target.indexes import is_skippable
 from respkv.keyspace import rdb
+from respkv.replies import errors
 
 LIST = "FUNCTION LIST WITHCODE"
 

@@ -9,7 +9,7 @@ import pytest
 
 from respkv.admin.transfer import dumping
 from respkv.admin.transfer.dumping import live_keys
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 from tests.support.one_shard import NOW_MS, OneShard
 
 WORD = "w" * 100  # three of them make a page large enough for deltas

@@ -11,7 +11,7 @@ import pytest
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.pipeline import Pipeline, ReadingPipeline
-from respkv.tunables import Tunables
+from respkv.constants.tunables import Tunables
 
 
 def answer(listener: socket.socket, replies: Sequence[bytes], asked: list[bytes]) -> None:

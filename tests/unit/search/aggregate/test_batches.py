@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search.aggregate import merge, shard
 from respkv.search.aggregate.expressions import ExpressionParser
 from respkv.search.aggregate.functions import OPERATORS

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from respkv.reply import OK, RespError, Simple
+from respkv.replies.reply import OK, RespError, Simple
 from tests.support.aggregation import arguments, rows_of
 from tests.support.one_shard import OneShard
 

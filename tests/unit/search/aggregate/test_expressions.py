@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search.aggregate.expressions import ExpressionParser
 from respkv.search.aggregate.limits import Budget
 from respkv.search.aggregate.values import Properties, to_reply

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search.aggregate.limits import ROWS_MAX, Budget
 from tests.support.aggregation import Shards, rows_of
 

@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.search.index import positions
 from respkv.search.index.postings import no_check
-from respkv.tunables import Tunables
 from tests.support.indexes import found, new_index, scores_of, select
 from tests.support.searching import Shards, keys_of, vector
 

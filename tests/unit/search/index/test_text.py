@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from respkv.search.index import Index, scoring
 from respkv.search.index.evaluation import EXPANSIONS_MAX
 from respkv.search.index.language import Language

@@ -11,7 +11,7 @@ import pytest
 from respkv.admin.transfer.target.pieces import restoring
 from respkv.keyspace import rdb
 from respkv.keyspace.values import SET, STRING
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 from tests.support.one_shard import NOW_MS, OneShard
 
 WORDS = [b"%d " % number + Random(number).randbytes(100) for number in range(6000)]

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from enum import Enum, StrEnum
 from fnmatch import fnmatchcase
 
-from respkv.reply import RespError
+from respkv.replies.reply import RespError
 
 _QUOTED_BYTES_MAX = 128
 _INDEX_NOT_READY = "TRYAGAIN index "

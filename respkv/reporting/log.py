@@ -24,8 +24,8 @@ from typing import Any, Final, cast
 
 import structlog
 
-from respkv.printable import printable
-from respkv.suggestions import complete
+from respkv.reporting.suggestions import complete
+from respkv.text.printable import printable
 
 FILE_MODE: Final = 0o664  # before the umask; never world-writable
 EVENTS_PER_S: Final = 1.0

@@ -16,5 +16,5 @@ def version_number(redis_version: str) -> int:
 
 
 def has_short_doubles(redis_version: str) -> bool:
-    """Whether a node that reports this version prints short doubles (`respkv.doubles`)."""
+    """Whether a node that reports this version prints short doubles (`respkv.replies.doubles`)."""
     return version_number(redis_version) >= 0x07_02_00

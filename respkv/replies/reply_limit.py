@@ -19,9 +19,9 @@ from itertools import chain
 from operator import length_hint
 from typing import Any, Final, TypeVar
 
-from respkv import errors
-from respkv.reply import ByProtocol, Encoded, LargeBulk, OrderedSet, PairMap, Pairs, RespError, Simple, Verbatim
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.replies import errors
+from respkv.replies.reply import ByProtocol, Encoded, LargeBulk, OrderedSet, PairMap, Pairs, RespError, Simple, Verbatim
 
 CLIENT_BYTES_MAX: Final = DEFAULT_TUNABLES.reply_bytes_max
 """The limit on a client's undelivered replies in total. It has room for one reply of the maximum size."""

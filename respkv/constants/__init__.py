@@ -1,0 +1,1 @@
+"""The values that are fixed in a release: its versions, and its internal timeouts and limits."""
