@@ -369,7 +369,9 @@ class InFlightBatches:
 
         It passes each of them to `proposed` or `put_back`.
         """
-        queue, size, count = self.queue, 0, 0
+        queue = self.queue
+        size = 0
+        count = 0
         while count < len(queue) and size < size_max:
             size += queue[count].size
             count += 1
@@ -394,7 +396,8 @@ class InFlightBatches:
 
     def fail_queue(self, error: RespError) -> None:
         """Fails all queued and held batches."""
-        queue, self.queue, self.held = [*self.queue, *self.held], [], {}
+        queue = [*self.queue, *self.held]
+        self.queue, self.held = [], {}
         for batch in queue:
             self.fail(batch, error)
 
@@ -427,7 +430,8 @@ class InFlightBatches:
 
     def delayed(self, forward: ForwardedBatch, deadline: float) -> None:
         """Moves the deadline of a batch whose leader has reported a delay."""
-        forward.batch.deadline, self.has_progress = deadline, True
+        forward.batch.deadline = deadline
+        self.has_progress = True
         for batch in self.queue:
             batch.deadline = max(batch.deadline, self._new_deadline())
         if forward.lateness is Lateness.ON_TIME:

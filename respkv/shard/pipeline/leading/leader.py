@@ -189,8 +189,12 @@ class LeaderRole:
 
     def _change_role(self, leads_in: int) -> None:
         """Discards the earlier leader state. `leads_in` is the term in which this node leads, or -1."""
-        has_led, self._led_in, self._runner.needs_corrupt_record = self._led_in >= 0, leads_in, False
-        self._rewrite, self._batcher.is_cold, self.proposer.unlogged_replies = None, False, UnloggedReplies()
+        has_led = self._led_in >= 0
+        self._led_in = leads_in
+        self._runner.needs_corrupt_record = False
+        self._rewrite = None
+        self._batcher.is_cold = False
+        self.proposer.unlogged_replies = UnloggedReplies()
         self.execution.abandon()
         self._reads.confirmations.fail_all()
         self.proposer.unlogged.reset()
@@ -357,10 +361,12 @@ class LeaderRole:
         others, after_others = overtaking.split(inflight.queue, _TURN_S)
         turns, after_turns = overtaking.split(inflight.queue, lambda batch: not batch.turn_s)
         if others and not (turns and self._passed_over is turns[0]):
-            inflight.queue, self._passed_over = others, next(filter(_TURN_S, after_others))
+            inflight.queue = others
+            self._passed_over = next(filter(_TURN_S, after_others))
             return after_others
         count = max(1, sum(total_s <= self._turns.turn_s_max for total_s in accumulate(map(_TURN_S, turns))))
-        inflight.queue, self._passed_over = turns[:count], None
+        inflight.queue = turns[:count]
+        self._passed_over = None
         return turns[count:] + after_turns
 
     def _propose(self) -> None:
