@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 from random import Random
 
-from respkv.commands.core.glob import matcher
+from respkv.commands.core.glob import key_filter, key_matcher, matcher
 from respkv.commands.core.table import all_specs, resolve
 from respkv.config import Config, ConfigError, load
 from respkv.keyspace import rdb
@@ -77,7 +77,8 @@ def glob(rng: Random) -> None:
     alphabet = rng.choice((b"a*", b"a*?", b"ab*?[]^-\\", bytes(range(256))))
     pattern = bytes(rng.choice(alphabet) for _ in range(rng.randrange(60))) * rng.choice((1, 1, 5))
     text = rng.choice((b"a", b"ab", some_bytes(rng))) * rng.choice((1, 10, 500))
-    assert matcher(pattern, bool(rng.randrange(2)))(text) in (True, False)
+    matcher(pattern, ignore_case=True)(text)
+    assert list(key_filter(pattern)([text])) == list(filter(key_matcher(pattern), [text]))
 
 
 @cache
