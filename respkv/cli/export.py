@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from respkv.admin.client import ClientError
-from respkv.admin.transfer import refuse_incomplete
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.output import creating
+from respkv.cli.incomplete import refuse_incomplete
 from respkv.cli.output import failed, print_error, progress, warn
 from respkv.cli.servers import address_of
 from respkv.config import ConfigError

@@ -20,7 +20,7 @@ from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.master import Master
 from respkv.admin.overview import query_node
 from respkv.admin.sentinels import LOGIN_REMEDY, NO_OPTIONS, SentinelOptions, may_be_sentinel
-from respkv.admin.transfer import OnIncomplete, refuse_incomplete
+from respkv.admin.transfer import OnIncomplete
 from respkv.admin.transfer.declarations import Command
 from respkv.admin.transfer.files import FileError, OnForeignIndexes, Writer, redis_version
 from respkv.admin.transfer.foreign import Conversion
@@ -45,6 +45,7 @@ from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import UserPlan, plan_users, restore_users, stored_users
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
 from respkv.cli.import_users import copy_users, name_omitted_users
+from respkv.cli.incomplete import refuse_incomplete
 from respkv.cli.live_import import ctrl_c, describe_progress, finish, follow, reporting_progress
 from respkv.cli.output import failed, print_error, progress, warn
 from respkv.cli.servers import address_of

@@ -6,13 +6,7 @@ target*, a respkv cluster. In this package, "source" and "target" always mean th
 
 from collections.abc import Callable
 
-from respkv.admin.client import ClientError
-
 OnProgress = Callable[[int, int], None]
 """A progress callback that takes `(done, total)`."""
 OnIncomplete = Callable[[str], None]
 """Receives the reason why a result may lack something. It raises ClientError, unless the operator has accepted that."""
-
-
-def refuse_incomplete(problem: str) -> None:
-    raise ClientError(f"{problem}; --allow-incomplete continues regardless", "ERR")
