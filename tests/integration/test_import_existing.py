@@ -318,8 +318,8 @@ def test_a_staging_key_is_a_valid_key_in_the_same_slot(name: bytes) -> None:
 @pytest.mark.parametrize("is_log", [False, True])
 def test_keys_beyond_the_limits_are_unsupported(client: redis.Redis, run: Import, tmp_path: Path, is_log: bool) -> None:
     keys = {b"a": b"1", b"k" * (KEY_BYTES_MAX + 1): b"1", RESERVED + b"a": b"1"}
-    # A compressed string that only declares its length, which suffices for it to be skipped.
-    huge = rdb.with_footer([b"\x00\xc3", encode_length(1), encode_length(VALUE_BYTES_MAX + 1), b"x"])
+    packed = bytes(VALUE_BYTES_MAX // 80)  # a plausible length suffices, because the string is never decompressed
+    huge = rdb.with_footer([b"\x00\xc3", encode_length(len(packed)), encode_length(VALUE_BYTES_MAX + 1), packed])
     with (tmp_path / "source").open("wb") as output:
         writer = files.Writer(output)
         writer.add(0, b"huge", 0, huge)

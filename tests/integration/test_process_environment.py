@@ -69,7 +69,7 @@ def test_the_exit_status_is_correct_when_stdout_is_closed_or_full(redirections: 
 
 
 def test_a_fatal_error_exits_even_if_stderr_is_a_broken_pipe() -> None:
-    fail = "from respkv import log; from respkv.node import node; log.setup(); "
+    fail = "from respkv.reporting import log; from respkv.node import node; log.setup(); "
     fail += "node.Node.fatal(None, OSError('a failed sync'))"
     script = f"import os\ntry:\n    {fail}\nfinally:\n    os._exit(7)  # a node would go on here\n"
     reader, writer = os.pipe()
