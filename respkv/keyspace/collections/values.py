@@ -299,7 +299,7 @@ class Mapping(Collection):
         else:
             for field, checksum in zip(fields, checksums, strict=True):
                 by_child[bisect_right(bounds, checksum, first, last)].append(field)
-        for following, wanted in by_child.items():
+        for following, wanted in sorted(by_child.items()):  # in order, so that cold pages are read ahead
             child: Any = self._db.pages.child(root, 0, node, following - 1)
             if node.height:
                 self._look_up_below(root, child, wanted, found)
