@@ -39,6 +39,7 @@ from respkv.commands.waiting import undo_pop_command
 from respkv.replies import errors
 from respkv.replies.reply import Reply, RespError
 from respkv.shard.pipeline.batching.batcher import Batcher
+from respkv.shard.pipeline.batching.overdue import OVERDUE_S_MAX
 from respkv.shard.pipeline.blocking.blocked_client import (
     HAS_DEADLINE,
     HAS_OUTCOME,
@@ -128,6 +129,7 @@ class BlockedClients:
 
     def _enter(self, blocked: BlockedClient, state: State) -> None:
         blocked.state = state
+        blocked.is_overdue = False
         if state in HAS_DEADLINE:
             blocked.deadline = self._batcher.now() + self._batcher.timeout_s
             self.timed[blocked.number] = blocked
@@ -279,7 +281,7 @@ class BlockedClients:
             self._start_search(blocked)
 
     def _leader_view(self) -> object:
-        return self._changes, self._leadership.leader
+        return self._changes, self._leadership.leader()
 
     def _must_read_again(self, blocked: BlockedClient) -> bool:
         """Whether a withdrawn client is a stream reader whose reply may have been lost, which no leader remembers."""
@@ -363,10 +365,14 @@ class BlockedClients:
         for blocked in [each for each in self.timed.values() if each.deadline <= now]:
             if blocked.state is State.UNRESOLVED:
                 self._dismiss(blocked, _maybe_served())
-            elif blocked.state is State.UNRESOLVED_WITHDRAWAL:
-                self.complete(blocked.number, _maybe_served())
-            else:
+            elif blocked.state is not State.UNRESOLVED_WITHDRAWAL:
                 self._release(blocked)
+            elif blocked.is_overdue or self._leadership.is_shard_removed:
+                self.complete(blocked.number, _maybe_served())
+            else:  # the search goes on, so that an element can still be pushed back
+                blocked.is_overdue = True
+                blocked.deadline = now + OVERDUE_S_MAX
+                self._dismiss(blocked, _maybe_served())
 
     def _release(self, blocked: BlockedClient) -> None:
         """Delivers a reply from the log without the leader's report, unless earlier commands may be in flight."""

@@ -57,6 +57,7 @@ class BlockedClient:
         timeout_reply: what it gets if its withdrawal shows that it was not served.
         logged_reply: its reply in the state SERVED.
         deadline: when its log search or the state SERVED ends.
+        is_overdue: it has had its `-TIMEOUT`, and its log search continues.
         leader_view: the count of leader changes and broken links, and the leader, when the command was submitted.
     """
 
@@ -73,4 +74,5 @@ class BlockedClient:
     timeout_reply: Reply = None
     logged_reply: Reply = None
     deadline: float = 0.0
+    is_overdue: bool = False
     leader_view: object = None
