@@ -15,7 +15,7 @@ from typing import Any
 from respkv.admin.client import Address, Client
 from tests.docs.text import DOCS, ROOT
 from tests.support.certificates import Authority
-from tests.support.cluster import REPLY_S, NodeProcess, TestCluster, environment
+from tests.support.cluster import REPLY_S, START_S, NodeProcess, TestCluster, environment, wait_until
 
 PASSWORDS = {"PASSWORD": "of-admin", "APP_PASSWORD": "of-app", "SENTINEL_PASSWORD": "of-sentinel", "SECRET": "s" * 64}
 
@@ -63,6 +63,17 @@ class Site(TestCluster):
             lines = [f"{option} = {json.dumps(value)}\n" for option, value in options.items()]
             (node.directory / "respkv.toml").write_text("".join(lines) + cluster)
             self.nodes.append(node)
+
+    def wait_preferred_leaders(self, timeout_s: float = START_S) -> None:
+        """The leader of a single shard moves to the Sentinel master, which can be any node."""
+        if self.shard_count > 1:
+            return super().wait_preferred_leaders(timeout_s)
+
+        def master_leads() -> bool:
+            masters = {node.info()["sentinel_master"] for node in self.nodes}
+            return masters == set(self.leaders().values()) and self._has_leaders()
+
+        return wait_until(master_leads, "the Sentinel master leads", timeout_s)
 
     def add_shard(self) -> None:
         command = [sys.executable, "-m", "respkv", "shard", "add", "--yes", "--url", self.nodes[0].url]
