@@ -79,6 +79,21 @@ def test_a_message_that_waits_on_a_slow_link_is_not_overtaken_by_the_next():
         assert [message[2] for message in subscriber.replies(2)] == [b"1", b"2"]
 
 
+def test_a_client_that_subscribes_during_a_pipeline_gets_its_messages_in_order():
+    with Sim(shards=2) as sim, sim.connect("c") as subscriber:
+        keys = [sim.keys_of_shard(shard)[0] for shard in range(2)]
+        script = ["EVAL", "redis.call('DEL', unpack(KEYS)) redis.call('PUBLISH', 'news', 2)", 2, *keys]
+        sim.call("c", script)
+        stalled = sim.hold(ACK)
+        client = sim.send("c", "PUBLISH news 1", script)
+        sim.run(0.01)
+        subscriber("SUBSCRIBE news")
+        stalled.release()
+        client.replies(2)
+        sim.call("c", "PUBLISH news 3")
+        assert [message[2] for message in subscriber.replies(2)] == [b"2", b"3"]
+
+
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_one_shard_puts_messages_among_notifications_in_one_commit(nodes):
     with Sim(nodes=nodes, notify_keyspace_events="E$") as sim, sim.connect(sim.running[-1]) as subscriber:

@@ -224,7 +224,7 @@ class MergedPipeline:
         if unit.commits_message or (unit.is_write and self._order.orders_messages(self._call.session)):
             return True
         scripts = (each for each in unit.requests if each.spec.is_write and each.spec.routing.uses_scripts)
-        return any(self._order.may_publish(each.args) for each in scripts)
+        return any(self._hooks.script_may_publish(each.args) for each in scripts)  # a client may subscribe meanwhile
 
     def _submit(self, units: list[Unit]) -> Steps[Any]:
         """Executes `units` as one transaction. Returns its replies, or an error."""
