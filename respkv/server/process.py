@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import secrets
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -15,7 +15,7 @@ class ProcessInfo:
     """The run ID, start time, initial memory usage and TLS certificates of this process, for INFO and MEMORY STATS."""
 
     def __init__(self, clock: Clock, has_tls_reload_failed: Callable[[], bool]) -> None:
-        self.run_id = secrets.token_hex(20)
+        self.run_id = os.urandom(20).hex()
         self.started_at = clock.unix_s()
         self.startup_bytes = process_memory().used
         self.certificates: dict[str, Validity] = {}  # by role

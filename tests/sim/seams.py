@@ -25,6 +25,7 @@ from respkv.raft import journal as journal_module
 from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import ShardLog
 from respkv.replies.reply import LargeBulk, RespError
+from respkv.server import process
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline.batching.batcher import ClientBatch
@@ -206,7 +207,10 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
             (module, "os", SimOs(world.rng))
             for module in (page_cache, bitcask_module, identity_module, manifest_module)
         ),
-        *((module, "os", SimOs(random.Random(f"{module.__name__} {world.seed}"))) for module in (rows, bloom_filters)),
+        *(
+            (module, "os", SimOs(random.Random(f"{module.__name__} {world.seed}")))
+            for module in (rows, bloom_filters, process)
+        ),
         (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ between simulations
     ]
     if world.parameters.rocksdb_nodes:
