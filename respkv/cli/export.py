@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -42,10 +43,10 @@ def run_export(
 def run_export_to_stream(url: str, *, with_users: bool = False, allows_incomplete: bool = False) -> int:
     if sys.stdout.isatty():
         raise ConfigError("FILE", "is required when standard output is a terminal")
+    output = sys.stdout.buffer
     try:
-        count = _export(
-            sys.stdout.buffer, url, "standard output", with_users=with_users, allows_incomplete=allows_incomplete
-        )
+        with redirect_stdout(sys.stderr):  # otherwise the storage engine's log would become part of the file
+            count = _export(output, url, "standard output", with_users=with_users, allows_incomplete=allows_incomplete)
     except ClientError as error:
         return failed(error)
     print(f"{counted(count, 'key')} written", file=sys.stderr)

@@ -10,13 +10,15 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import structlog
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import files
 from respkv.admin.transfer.export import exporting
 from respkv.admin.transfer.pipeline import Pipeline
-from respkv.cli.export import run_export
+from respkv.cli.export import run_export, run_export_to_stream
 from respkv.keyspace import rdb
+from respkv.storage.bitcask import recovery
 from tests.support.cluster import TestCluster, wait_until
 from tests.support.running import stable_cluster
 
@@ -113,6 +115,19 @@ def test_a_user_who_may_not_take_a_cut_exports_shard_by_shard_only_on_request(
     file, url = tmp_path / "backup.rdb", f"redis://some:secret@127.0.0.1:{cluster.port}"
     assert (run_export(file, url), file.exists()) == (1, False)
     assert (run_export(file, url, allows_incomplete=True), file.exists()) == (0, True)
+
+
+def test_no_log_event_becomes_part_of_an_export_to_standard_output(
+    cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes]
+) -> None:
+    """The storage engine logs its progress while it loads a large shard, and structlog prints to standard output."""
+    monkeypatch.setattr("os.nice", lambda _increment: 0)
+    monkeypatch.setattr(recovery, "_PROGRESS_EVERY_S", 0)
+    monkeypatch.setattr(recovery, "log", structlog.wrap_logger(structlog.PrintLogger(), [lambda *event: str(event)]))
+    assert run_export_to_stream(f"127.0.0.1:{cluster.port}") == 0
+    output = capsysbinary.readouterr().out
+    assert output.startswith(b"REDIS")
+    assert b"loading_keys" not in output
 
 
 @pytest.mark.parametrize(("option", "value"), [("disk-headroom-bytes", str(1 << 49)), ("maxmemory", "1")])
