@@ -363,6 +363,13 @@ def test_pipe_sends_many_commands_per_round_trip(shell, wire, monkeypatch):
     assert max(sizes) <= PIPELINE_BYTES_MAX
 
 
+def test_pipe_fills_each_pipeline_from_a_file(shell, monkeypatch):
+    sizes, send = [], Session.send_pipeline
+    monkeypatch.setattr(Session, "send_pipeline", lambda self, data: (sizes.append(len(data)), send(self, data)))
+    assert shell("--pipe", stdin=b"SET k %b\n" % (b"v" * 100) * 2000, is_file=True)[0] == 0
+    assert min(sizes[:-1]) > PIPELINE_BYTES_MAX - 200
+
+
 @pytest.mark.parametrize(
     ("lines", "problem"),
     [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import io
+import re
 
 import pytest
 
@@ -74,6 +75,22 @@ def test_values_are_unchanged(text, args, end):
 def test_ambiguous_lines_are_rejected(data, problem):
     with pytest.raises(InputError, match=problem):
         read(data)
+
+
+def outcome(line: bytes):
+    try:
+        return lines.parse_line(line)
+    except InputError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("form", [b"SET k %b\n", b"SET k a%b b\r\n", b"SET %b k\n", b"S%bT k\n", b"%bSET k\n"])
+def test_an_ordinary_line_skips_only_checks_that_it_would_pass(form, monkeypatch):
+    some = [form % part for part in (BOM, b"# a", b" # a", b'"a" ', b"", *(b"%c" % byte for byte in range(256)))]
+    expected = list(map(outcome, some))
+    assert any(map(lines._ORDINARY.fullmatch, some))
+    monkeypatch.setattr(lines, "_ORDINARY", re.compile(rb"(?!)"))
+    assert list(map(outcome, some)) == expected
 
 
 def test_resp_may_start_with_a_byte_order_mark():

@@ -22,6 +22,8 @@ _BOM: Final = codecs.BOM_UTF8
 _START: Final = re.compile(rb"(?:\s*%b){0,8}\s*" % _BOM)  # concatenated files have a byte-order mark each
 _NAME: Final = re.compile(rb"\S{0,100}")
 _ASCII: Final = re.compile(rb"[!-~]*")
+_ORDINARY: Final = re.compile(rb"([A-Za-z.]+ [^\r\n#%b]*)\r?\n" % _BOM[:1])
+"""A line that lacks every byte which `_command_text` could reject."""
 _RESP_HEADER: Final = re.compile(rb"\*\d+")
 _RESP_COUNT: Final = re.compile(rb"\*(\d{1,10})\r\n")
 _RESP_LENGTH: Final = re.compile(rb"\$(\d{1,10})\r\n")
@@ -110,6 +112,20 @@ def _resp_number(pattern: re.Pattern[bytes], line: bytes, form: str) -> int:
 
 def parse_line(line: bytes) -> list[bytes]:
     """Returns the words of a command, or none for a blank line or a comment. Raises InputError."""
+    if ordinary := _ORDINARY.fullmatch(line):
+        text = ordinary[1].rstrip(b" \t")
+    elif not (text := _command_text(line)):
+        return []
+    try:
+        words = split_words(text)
+    except UnbalancedQuotesError:
+        raise InputError("unbalanced quotes") from None
+    check_supported(words)
+    return words
+
+
+def _command_text(line: bytes) -> bytes:
+    """Returns the command in `line`, if it has one. Raises InputError if the line is ambiguous."""
     line = _content(line)
     name, is_comment = _prefix(_NAME, line), line.startswith(b"#")
     if not is_comment and not _ASCII.fullmatch(name):
@@ -118,17 +134,12 @@ def parse_line(line: bytes) -> list[bytes]:
         if pattern.search(line) and (is_comment or pattern.search(without_quoted(line))):
             raise InputError(problem)
     if is_comment:
-        return []
+        return b""
     if _RESP_HEADER.fullmatch(name):  # each value would run as a command
         raise InputError("the input is in the Redis protocol; use --pipe, or write one command per line")
     if _TRAILING_COMMENT.search(line) and _TRAILING_COMMENT.search(without_quoted(line)):
         raise InputError(f"{TRAILING_COMMENT}; if # is an argument, quote it")
-    try:
-        words = split_words(line)
-    except UnbalancedQuotesError:
-        raise InputError("unbalanced quotes") from None
-    check_supported(words)
-    return words
+    return line
 
 
 def check_supported(words: Sequence[bytes]) -> None:
@@ -157,7 +168,8 @@ def _chunks(stream: BufferedIOBase, before_read: Callable[[], None]) -> Iterator
     """Yields the input as it arrives. UTF-16 is converted to UTF-8, and anything else may have binary values."""
 
     def read() -> bytes:
-        before_read()
+        if not stream.seekable():  # a file never waits for a producer
+            before_read()
         return stream.read1(CHUNK_BYTES)
 
     start = stream.read(2)
