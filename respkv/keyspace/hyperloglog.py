@@ -350,7 +350,7 @@ class _Packing:
         part_bits = width * -(-REGISTERS // width)
         self._part_shifts = [number * (part_bits - 1) for number in range(width)]
         self._all = (1 << part_bits) - 1
-        self._part_masks = [low_bits % (1 << part_bits) << bit for bit in range(5 + width)]
+        self._part_masks = [(low_bits & self._all) << bit for bit in range(5 + width)]
 
     def maximum(self, one: int, other: int) -> int:
         """The maximum of each pair of registers."""
