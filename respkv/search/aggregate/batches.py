@@ -92,6 +92,15 @@ class Grouping(NamedTuple):
     def single(cls, rows: int) -> Grouping:
         return cls(np.zeros(rows, np.intp), 1)
 
+    @classmethod
+    def of(cls, columns: Sequence[Array], budget: Budget) -> Grouping:
+        """Groups the rows that are equal in all `columns`, of which there must be at least one."""
+        grouping = cls.single(len(columns[0]))
+        for values in columns:
+            if values.strides != (0,):  # a constant divides nothing
+                grouping = grouping.split(values, budget)
+        return grouping
+
     def split(self, values: Array, budget: Budget) -> Grouping:
         """Divides each group by `values`. Like ranks, this tells apart neither the two zeros nor NaNs."""
         other = _by_value(values, budget.check)

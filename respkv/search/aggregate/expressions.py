@@ -118,7 +118,7 @@ def _call(name: str, function: Callable[..., Value], operands: Sequence[Expressi
 
     def vectorized(batch: Batch, needed: Array) -> Array:
         arrays = [operand.vectorized(batch, needed) for operand in operands]
-        return call_on_arrays(name, function, arrays, batch.budget.check)
+        return call_on_arrays(name, function, arrays, batch.budget)
 
     return _combine(evaluate, vectorized, operands)
 

@@ -6,23 +6,24 @@ import math
 import operator
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from respkv.keyspace import geohash
-from respkv.keyspace.suspension import Check
 from respkv.replies import errors
-from respkv.search.aggregate.batches import NotVectorized, is_numeric
+from respkv.replies.reply import RespError
+from respkv.search.aggregate.batches import Grouping, NotVectorized, is_numeric
 from respkv.search.aggregate.dates import CALENDAR, TIMESTAMP_MAX, format_time, parse_time
-from respkv.search.aggregate.limits import ROWS_MAX, STRING_BYTES_MAX, exceeded
-from respkv.search.aggregate.values import Value, rank_of, to_number, to_text
+from respkv.search.aggregate.limits import ROWS_MAX, STRING_BYTES_MAX, Budget, exceeded
+from respkv.search.aggregate.values import Value, rank_of, size_bytes, to_number, to_text
 from respkv.search.arrays import Array, chunks, np
 from respkv.text.printable import printable
 
 _FORMAT_ARGUMENTS_MAX: Final = 32
 _CALLS_PER_CHECK: Final = 2000
+_RESULT_BYTES_PER_ROW: Final = 32  # on average, in a batch; it has room for a formatted time
 _POINT_BYTES_MAX: Final = 128
+_POINT_SEPARATOR: Final = re.compile(rb"[ ,]")
 
 
 def _number(value: Value) -> float:
@@ -158,15 +159,18 @@ def _timefmt(value: Value, template: Value = b"%FT%TZ") -> Value:
 
 def _geodistance(*values: Value) -> float:
     """The meters between two points, each a string `longitude,latitude` or two numbers. Other values give NaN."""
-    degrees: list[float | None] = []
+    degrees: list[Any] = []
     for value in values:
-        is_point = isinstance(value, bytes) and len(value) <= _POINT_BYTES_MAX and not len(degrees) % 2
-        degrees += map(to_number, re.split(rb"[ ,]", _string(value), maxsplit=1) if is_point else [value])
-    numbers = [each for each in degrees if each is not None]
-    with suppress(ValueError):  # for an infinity, or a latitude beyond the poles
-        if len(numbers) == len(degrees) == 4:
-            return round(geohash.distance(geohash.Point(*numbers[:2]), geohash.Point(*numbers[2:])), 2)
-    return math.nan
+        if isinstance(value, bytes) and len(value) <= _POINT_BYTES_MAX and not len(degrees) % 2:
+            degrees += map(to_number, _POINT_SEPARATOR.split(value, 1))
+        else:
+            degrees.append(to_number(value))
+    if len(degrees) != 4 or None in degrees:
+        return math.nan
+    try:
+        return round(geohash.distance((degrees[0], degrees[1]), (degrees[2], degrees[3])), 2)
+    except ValueError:  # for an infinity, or a latitude beyond the poles
+        return math.nan
 
 
 class Function(NamedTuple):
@@ -218,22 +222,45 @@ _ON_ARRAYS: Final[dict[str, Callable[..., Array]]] = {
     "sqrt": np.sqrt,
     "to_number": np.positive,
 }
+_ARITHMETIC: Final = frozenset("+-*/%^")
 _ROUNDED_DIFFERENTLY: Final = frozenset({"^", "exp", "log", "log2"})  # by numpy, and from one CPU to another
 
 
-def call_on_arrays(name: str, function: Callable[..., Value], operands: list[Array], check: Check) -> Array:
+def call_on_arrays(name: str, function: Callable[..., Value], operands: list[Array], budget: Budget) -> Array:
     """The vectorized form of the operator or function `name`. Raises NotVectorized."""
+    budget.check()
     compares_strings = name in ("==", "!=") and not any(map(is_numeric, operands))
-    if not compares_strings and not all(map(is_numeric, operands)):
+    if compares_strings or all(map(is_numeric, operands)):
+        if name in _ROUNDED_DIFFERENTLY:
+            parts = chunks(np.stack(operands, axis=1), budget.check, _CALLS_PER_CHECK)
+            return np.concatenate([np.fromiter(map(function, *part.T.tolist()), float) for part in parts])
+        if name in CALENDAR and ((operands[0] >= 0) & (operands[0] < TIMESTAMP_MAX)).all():  # otherwise some are null
+            return np.asarray(CALENDAR[name](operands[0].astype(np.int64)), float)
+        if name in _ON_ARRAYS:
+            with np.errstate(all="ignore"):
+                return _ON_ARRAYS[name](*operands).astype(float, copy=False)
+    if name in _ARITHMETIC:  # its result depends on the sign of a zero, which a `Grouping` ignores
         raise NotVectorized
-    if name in _ROUNDED_DIFFERENTLY:
-        parts = chunks(np.stack(operands, axis=1), check, _CALLS_PER_CHECK)
-        return np.concatenate([np.fromiter(map(function, *part.T.tolist()), float) for part in parts])
-    if name in CALENDAR and ((operands[0] >= 0) & (operands[0] < TIMESTAMP_MAX)).all():  # otherwise some are null
-        check()
-        return np.asarray(CALENDAR[name](operands[0].astype(np.int64)), float)
-    if name not in _ON_ARRAYS:
-        raise NotVectorized
-    check()
-    with np.errstate(all="ignore"):
-        return _ON_ARRAYS[name](*operands).astype(float, copy=False)
+    return _call_for_distinct(function, operands, budget)
+
+
+def _call_for_distinct(function: Callable[..., Value], operands: list[Array], budget: Budget) -> Array:
+    """Calls `function` once for each distinct combination of arguments.
+
+    Raises NotVectorized if a call fails or returns null or a list, or if the results are long.
+    """
+    grouping = Grouping.of(operands, budget)
+    results, room_bytes = [], _RESULT_BYTES_PER_ROW * len(grouping.labels)
+    for part in chunks(grouping.firsts(), budget.check, _CALLS_PER_CHECK):
+        for arguments in zip(*[operand[part].tolist() for operand in operands], strict=True):
+            try:
+                result = function(*arguments)
+            except RespError:
+                raise NotVectorized from None
+            room_bytes -= size_bytes(result)
+            if room_bytes < 0 or not isinstance(result, float | bytes):
+                raise NotVectorized
+            results.append(result)
+            budget.check()
+    found: Array = np.array(results, object if isinstance(results[0], bytes) else float)[grouping.labels]
+    return found

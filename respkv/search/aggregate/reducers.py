@@ -260,10 +260,16 @@ def _quotient(numerator: int, denominator: int) -> float:
 class _Distinct(Accumulator):
     """COUNT_DISTINCT and TOLIST."""
 
-    _relevant = staticmethod(_distinct_rows)
-
     def _start(self) -> None:
         self._by_rank: dict[bytes, Scalar] = {}
+
+    @classmethod
+    def add_batch(cls, reducer: Reducer, accumulators: Sequence[Self], batch: Batch, grouping: Grouping) -> None:
+        positions = _distinct_rows(reducer, batch, grouping)
+        labels = grouping.labels[positions].tolist()
+        for label, (value,) in zip(labels, batch.tuples([reducer.source], positions), strict=True):
+            if value is not None:
+                accumulators[label].merge([value])
 
     def add(self, row: Row) -> None:
         lists_null = self._reducer.function == b"TOLIST" and row.properties.get(self._reducer.source, 0.0) is None

@@ -236,10 +236,10 @@ class _Aggregation:
 
     def _indexed_field(self, identifier: bytes, step: Load) -> AnyField | None:
         """The field whose column has the values of a source, except those that it has coerced."""
-        if not step.is_implicit:
-            return self._verbatim.get(identifier)
         field = self._fields.get(identifier)
-        return field if isinstance(field, (NumericField, TagField)) or self._is_sorted(identifier, step) else None
+        if step.is_implicit and (isinstance(field, (NumericField, TagField)) or self._is_sorted(identifier, step)):
+            return field
+        return self._verbatim.get(identifier)
 
     def _first_positions(self, batch: Batch, order: Sequence[SortKey], count: int) -> Array:
         """The positions of the `count` rows with the lowest ranks."""
@@ -360,7 +360,7 @@ def _verbatim_fields(definition: Definition) -> dict[bytes, AnyField]:
     fields: list[AnyField] = [
         field
         for field in scanned
-        if isinstance(field, NumericField)
+        if isinstance(field, NumericField | GeoField)
         or (isinstance(field, TagField) and (not field.sortable or field.unnormalized or field.case_sensitive))
     ]
     by_source = {field.identifier: field for field in fields if definition.on_json and field.identifier[:1] == b"$"}

@@ -36,6 +36,10 @@ EXPRESSIONS = (
     "!exists(@far) || !(@far - @far)",
     "case(exists(@tag), @tag, 'B')",
     "case(exists(@tag), upper(@tag), 1)",
+    "case(exists(@tag), lower(format('%s:%s', @tag, !@tag)), 'B')",
+    "@tag && @tag < 'a' || @n && startswith(to_str(@n), '-')",
+    "case(exists(@n), 1 / ('1' * @n), 0)",
+    "case(exists(@fine), geodistance('1,1', @fine, 2), 0)",
     "@n + 1",
 )
 

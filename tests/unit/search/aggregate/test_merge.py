@@ -31,6 +31,8 @@ def test_counting_by_tag_reads_no_document_and_returns_only_groups(shards: Shard
     [
         "LOAD 1 @parity GROUPBY 1 @parity REDUCE STDDEV 1 @n REDUCE MAX 1 @n REDUCE COUNT_DISTINCT 1 @parity",
         "FILTER \"@n % 3 && @parity == 'odd'\" APPLY floor(@n/7) AS week SORTBY 3 @week DESC @n",
+        "APPLY timefmt(hour(@n)) AS hour APPLY upper(@parity) AS name GROUPBY 2 @hour @name REDUCE COUNT 0",
+        "GROUPBY 0 REDUCE COUNT_DISTINCT 1 @n",
         "LIMIT 0 10",
     ],
 )
@@ -45,6 +47,19 @@ def test_steps_without_a_vectorized_form_see_only_the_remaining_rows_and_call_th
     reply = shards("* LOAD 1 @x FILTER @n<50 APPLY upper(@x) AS x GROUPBY 1 @x REDUCE COUNT 0 AS count")
     assert (rows_of(reply), shards.reads) == ([{"x": "X", "count": "50"}], 50)
     assert shards.checks > 50
+
+
+@pytest.mark.parametrize("load", ["", "LOAD 1 @place"])
+def test_sorting_by_distance_takes_the_positions_from_the_index(load: str) -> None:
+    shards = Shards("place GEO", {b"%d" % n: {b"place": b"13.%02d0 52" % n} for n in range(50)})
+    reply = shards(f"* {load} APPLY geodistance(@place,13.2,52) AS away SORTBY 2 @away ASC MAX 1")
+    assert (rows_of(reply), shards.reads) == ([{"place": "13.200 52", "away": "0"}], 0)
+
+
+def test_long_results_of_a_function_are_not_held_for_a_whole_batch(shards: Shards) -> None:
+    with patch.object(Budget, "spend", autospec=True) as spend:
+        assert rows_of(shards(f"* FILTER \"format('{'x' * 100}%s', @n)\" LIMIT 0 1"))
+    assert spend.call_count > COUNT
 
 
 def test_shards_load_and_return_only_their_first_rows(shards: Shards) -> None:
