@@ -23,7 +23,7 @@ from respkv.documents.filters import are_equal
 from respkv.documents.paths import Location, compile_path
 from respkv.documents.selectors import Budget
 from respkv.keyspace.db import Db
-from respkv.keyspace.suspension import map_in_chunks
+from respkv.keyspace.suspension import in_chunks, map_in_chunks
 from respkv.replies import errors
 from respkv.replies.reply import Reply
 from respkv.search.words import unsupported
@@ -129,7 +129,12 @@ def json_arrindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
     def find(array: list[Json]) -> int:
         indexes = range(len(array))[_clamped(start, len(array)) : stop or None]
-        return next((at for at in indexes if are_equal(array[at], wanted, budget, is_strict=True)), -1)
+        for chunk in in_chunks(indexes, db.suspender.check):
+            # Python's comparison is much faster, but it equates more values and cannot be suspended in a container.
+            for at in chunk if isinstance(wanted, dict | list) else [at for at in chunk if array[at] == wanted]:
+                if are_equal(array[at], wanted, budget, is_strict=True):
+                    return at
+        return -1
 
     values = read_values(db, args[1], path)
     if values is None or (path.is_legacy and not values):

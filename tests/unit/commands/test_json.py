@@ -353,7 +353,7 @@ def test_the_reply_of_mget_is_limited(tmp_path: Path) -> None:
     "line", ["SET k $[*] 1", "MERGE k $[*] 1", "DEL k $[1:]", "NUMINCRBY k $[*] 1", "ARRINDEX k $ 1", "RESP k"]
 )
 def test_a_long_command_can_be_suspended(shard: OneShard, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    shard(b"JSON.SET k $ " + serialize([0] * 5000))
+    shard(b"JSON.SET k $ " + serialize([0] * 8000))
     monkeypatch.setattr(shard.db.suspender, "check", check := Mock())
     shard(f"JSON.{line}")
     assert check.call_count >= 4
