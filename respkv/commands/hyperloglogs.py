@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from functools import partial
-from itertools import repeat
 from typing import Final
 
 from respkv.commands.core.context import Context
@@ -62,7 +61,7 @@ def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     value = _value(db, key)
     try:
-        updates = map(hyperloglog.hash_element, args[2:], repeat(db.suspender.check))
+        updates = hyperloglog.hash_elements(args[2:], db.suspender.check)
         found = hyperloglog.updated(value or EMPTY, updates, db.encodings.hyperloglog_bytes)
     except Corrupted:
         raise errors.corrupted_hyperloglog() from None
@@ -190,7 +189,7 @@ def pfselftest(call: object) -> Reply:
         raise errors.generic("TESTFAILED registers changed when packed and unpacked")
     elements = [random.randbytes(8) for _ in range(1000)]
     for count in (1, 10, 100, 1000):
-        updates = list(map(hyperloglog.hash_element, elements[:count]))
+        updates = list(hyperloglog.hash_elements(elements[:count]))
         sparse, dense = (
             hyperloglog.estimate([bytes(hyperloglog.updated(value, updates, 3000).data)])
             for value in (EMPTY, hyperloglog.dense(EMPTY))

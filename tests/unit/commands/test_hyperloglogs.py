@@ -95,11 +95,18 @@ def test_the_encoding_is_sparse_up_to_a_limit(shard: OneShard) -> None:
     assert ask(shard, "PFCOUNT k") == 4
 
 
+def test_elements_hash_alike_together_and_alone() -> None:
+    rng = random.Random(1)
+    sizes = rng.choices([0, 1, 7, 8, 9, 16, 36, 39, 128, 1024], k=300) + list(range(40))
+    elements = [rng.choice([rng.randbytes(size), b"\xff" * size, bytes(size)]) for size in sizes]
+    assert list(hyperloglog.hash_elements(elements)) == [next(hyperloglog.hash_elements([each])) for each in elements]
+
+
 @pytest.mark.slow
 def test_corrupt_values_are_rejected_or_counted(shard: OneShard) -> None:
     rng = random.Random(1)
     for count in [3] * 100 + [300] * 50 + [3000] * 20:
-        places = [hyperloglog.hash_element(rng.randbytes(8)) for _ in range(count)]
+        places = hyperloglog.hash_elements([rng.randbytes(8) for _ in range(count)])
         value = bytearray(hyperloglog.updated(hyperloglog.EMPTY, places, 3000).data)
         for _ in range(rng.randint(1, 5)):
             value[rng.randrange(len(value))] = rng.randrange(256)
