@@ -25,7 +25,7 @@ _SIZE: Final = 1 << _LEVELS  # the number of columns, and of rows, in the finest
 _COLUMN_DEGREES: Final = 2 * LONGITUDE_MAX / _SIZE  # its multiples are exact, unlike those of a row's height
 _CELLS_ACROSS: Final = 4
 _ALPHABET: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
-_LETTER_PAIRS: Final = [first + second for first in _ALPHABET for second in _ALPHABET]
+_LETTER_PAIRS: Final = [(first + second).encode() for first in _ALPHABET for second in _ALPHABET]
 _SPREAD: Final = [int(f"{number:b}", 4) for number in range(512)]
 # For each byte of a geohash, its four bits of the column, and of the row, as a hexadecimal digit.
 _COLUMN_DIGITS: Final = b"".join(b"%x" % int(f"{byte:08b}"[::2], 2) for byte in range(256))
@@ -214,13 +214,15 @@ def point_of(score: float) -> Point:
     return Point(*degrees_of(score))
 
 
-def text_of(point: Degrees) -> str:
+def text_of(point: Degrees) -> bytes:
     """Returns the standard geohash string of `point`, whose latitudes extend to 90 degrees instead of 85.05.
 
     As in Redis, the last of its 11 characters is always 0, because a score has too few bits for it.
     """
-    number = _interleave(*_cell(point, _LEVELS, 90.0))
-    return "".join([_LETTER_PAIRS[number >> shift & 1023] for shift in (42, 32, 22, 12, 2)]) + "0"
+    high, low = divmod(_interleave(*_cell(point, _LEVELS, 90.0)) >> 2, 1 << 30)  # small integers are faster
+    pairs = _LETTER_PAIRS
+    first = pairs[high >> 10 & 1023] + pairs[high & 1023]
+    return first + pairs[low >> 20] + pairs[low >> 10 & 1023] + pairs[low & 1023] + b"0"
 
 
 # --- searches ---

@@ -7,7 +7,7 @@ for a list, by rank for a sorted set, and bytewise for a set.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 from respkv.commands.core.args import double, integer
@@ -217,7 +217,7 @@ def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) ->
     before, after, field = parts
     found: list[bytes | None] = []
     for piece in in_chunks(elements, db.pages.check):
-        keys = [b"%b%b%b" % (before, element, after) for element in piece]
+        keys = [before + element + after for element in piece]
         if db.fetcher.is_cold:
             read_together(db.wait_for_engine(), (db.stored(key) for key in keys if not key.startswith(RESERVED)))
         found += _values(db, keys, field, meter)
@@ -293,7 +293,7 @@ def _sort(db: Db, key: bytes, order: _Order) -> list[bytes | None]:
         return list(elements)
     meter = Meter(db.tunables)
     columns = [_look_up(db, pattern, elements, meter) for pattern in order.gets]
-    return [value for row in zip(*columns, strict=True) for value in row]
+    return list(chain.from_iterable(zip(*columns, strict=True)))
 
 
 def _sort_keys(args: Sequence[bytes]) -> list[bytes]:

@@ -91,7 +91,11 @@ def _coordinates_reply(ctx: Context) -> Callable[[Degrees], Reply]:
     """Returns the function that converts a position to its reply."""
     if version_number(ctx.redis_version()) >= _DOUBLE_COORDINATES_SINCE:
         return list
-    return lambda point: [Decimal((b"%.17f" % degrees).rstrip(b"0").rstrip(b".")) for degrees in point]
+    return lambda point: [_decimal(point[0]), _decimal(point[1])]
+
+
+def _decimal(degrees: float) -> Decimal:
+    return Decimal((b"%.17f" % degrees).rstrip(b"0").rstrip(b"."))
 
 
 # --- members and their positions ---
@@ -156,7 +160,7 @@ def geopos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key member...",
 )
 def geohash_(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return [None if point is None else geohash.text_of(point).encode() for point in _points(db, args[1], args[2:])]
+    return [None if point is None else geohash.text_of(point) for point in _points(db, args[1], args[2:])]
 
 
 _UNITS: Final = "unit: M | KM | FT | MI"

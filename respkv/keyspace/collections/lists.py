@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import chain
 from operator import indexOf
 from typing import Any, Final
 
@@ -213,4 +214,4 @@ class ListValue(Collection):
 
     def __iter__(self) -> Iterator[bytes]:
         """Yields all items. The list must not change meanwhile."""
-        return (item for _, data in self._items_by_page() for item in data)
+        return chain.from_iterable(data for _, data in self._items_by_page())
