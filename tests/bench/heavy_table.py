@@ -63,6 +63,8 @@ CASES: dict[str, Case] = {
         "GEOSEARCH app:a FROMMEMBER m%i BYBOX 10 10 km ASC WITHDIST", "GEOADD app:a 13.%r 52.%r m%i", 20
     ),
     "large-pfcount": _large("PFCOUNT app:a app:b", "PFADD app:a %v8 ; PFADD app:b %v8", 50),
+    "large-pfadd": Requests("PFADD app:a " + repeat("%v36", 100), Keys("PFADD app:a %v8", _MEMBERS), count=50),
+    "large-hscan": _large("HSCAN app:a 0 COUNT 1000", "HSET app:a field%i %v20", 20),
     "large-keys": Requests("KEYS app:key:123*", _FEW_STRINGS, count=4),
     "large-scan-type": Requests("SCAN 0 TYPE hash COUNT 1000", _FEW_STRINGS, count=20),
     "bytes-hash": Memory(_HASHES),
@@ -76,6 +78,11 @@ CASES: dict[str, Case] = {
     ),
     "search-aggregate": _search(
         "FT.AGGREGATE products * LOAD 1 @price SORTBY 1 @price TIMEOUT 0",
+        "SORT_RO app:ids BY app:key:*->price LIMIT 0 10",
+        2,
+    ),
+    "search-functions": _search(
+        "FT.AGGREGATE products * APPLY timefmt(day(@price)) AS day GROUPBY 1 @day REDUCE COUNT 0 TIMEOUT 0",
         "SORT_RO app:ids BY app:key:*->price LIMIT 0 10",
         2,
     ),
