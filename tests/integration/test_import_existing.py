@@ -11,7 +11,6 @@ from random import Random
 from typing import Any
 from unittest.mock import Mock
 
-import hiredis
 import pytest
 import redis
 
@@ -33,6 +32,7 @@ from respkv.keyspace.rdb.values import VALKEY_VERSION
 from respkv.keyspace.system import RESERVED
 from respkv.keyspace.values import KEY_BYTES_MAX, LIST, STRING
 from respkv.resp.encoder import encode_commands
+from tests.support.import_faults import fail_after_sending, refuse
 from tests.support.running import respkv
 from tests.support.wire import HOST, Wire
 
@@ -89,38 +89,6 @@ def run(port: int, capsys: pytest.CaptureFixture[str]) -> Import:
         return status, "".join(capsys.readouterr())
 
     return run
-
-
-def fail_after_sending(monkeypatch: pytest.MonkeyPatch, marker: bytes, failure: BaseException) -> None:
-    """Raises `failure` once, when the target has executed the first batch that contains `marker`."""
-    send, failures = Pipeline.send, [failure]
-
-    def failing_send(link: Pipeline, data: bytes) -> None:
-        send(link, data)
-        if marker in data and failures:
-            link.send_all([("ECHO", "executed")])
-            while link.replies(1) != [b"executed"]:
-                pass
-            raise failures.pop()
-
-    monkeypatch.setattr(Pipeline, "send", failing_send)
-
-
-def refuse(monkeypatch: pytest.MonkeyPatch, start: bytes, times: int) -> list[int]:
-    """Makes the target answer BUSY to commands that begin with `start`. Returns the refusals that are left."""
-    send, left = Pipeline.send, list(range(times))
-
-    def refusing_send(link: Pipeline, data: bytes) -> None:
-        reader = hiredis.Reader()
-        reader.feed(data)
-        while command := reader.gets():
-            if left and b" ".join(command).startswith(start):
-                left.pop()
-                command = [b"EVAL", b"return redis.error_reply('BUSY for now')", b"0"]
-            send(link, encode_commands([command]))
-
-    monkeypatch.setattr(Pipeline, "send", refusing_send)
-    return left
 
 
 def assert_complete(client: redis.Redis) -> None:

@@ -106,6 +106,12 @@ def nodes_of(address: Address) -> list[Address]:
     return found
 
 
+def has_one_shard(node: Address) -> bool:
+    """Whether the cluster of `node` is known to have a single shard."""
+    cluster = query_node(node).membership
+    return cluster is not None and len(cluster.shards) == 1
+
+
 def has_database(nodes: Sequence[Address], tunables: Tunables, database: int) -> bool:
     """Whether the cluster of `nodes` has this database. Raises ClientError."""
     if database == 0:
@@ -216,7 +222,7 @@ class Target(Generic[T]):
 
     def _send_if_full(self) -> None:
         if self._unsent_bytes >= _BATCH_BYTES or len(self._unsent) >= self.tunables.import_batch_commands:
-            self._send()
+            self.send()
 
     def _select(self, database: int, tag: T) -> None:
         """Selects a database. If it does not exist, raises ClientError before any further command is sent."""
@@ -239,7 +245,7 @@ class Target(Generic[T]):
         self._unsent_bytes += len(packed)
         self._in_flight.append(_Sent(packed, tag, may_fail, queued, on_reply))
 
-    def _send(self) -> None:
+    def send(self) -> None:
         """Sends the current batch, then reads the replies to all earlier batches."""
         before = len(self._in_flight) - len(self._unsent)
         data, self._unsent, self._unsent_bytes = b"".join(self._unsent), [], 0
@@ -250,7 +256,7 @@ class Target(Generic[T]):
 
     def flush(self) -> None:
         """Sends the current batch and waits for all replies."""
-        self._send()
+        self.send()
         self._receive(len(self._in_flight))
 
     def take_rejected(self) -> list[T]:

@@ -3,13 +3,19 @@
 A key appears whole or not at all, so an import that has stopped can be continued by one that keeps existing keys. For
 that, a large collection is assembled under a *staging key* and then renamed. Its name depends only on the key's name,
 so the next import removes a staging key that an interrupted one has left.
+
+The short strings without expiry among a batch of keys form a *string group*. One MSETNX or MSET writes it, at half the
+cost of a SET for each. If the target refuses that or does not answer, the keys are sent again one by one, so only
+single commands decide what becomes of an existing key or an error.
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections import deque
 from functools import partial
 from itertools import count
+from operator import attrgetter
 from typing import Any, Final, Literal
 
 import hiredis
@@ -38,6 +44,7 @@ _REMOVALS: Final = {
 }
 """For each error that says that the name of an index or alias is taken, the command that frees the name."""
 _STAGING_MARK: Final = b":respkv-import:"
+_GROUPED_BYTES_MAX: Final = 512  # of a key's name and value
 
 
 def staging_key(name: bytes) -> bytes:
@@ -49,10 +56,19 @@ def staging_key(name: bytes) -> bytes:
 
 
 class Restorer:
-    """Restores the items of one RDB file, in the order of their positions. Every method may raise ClientError."""
+    """Restores the items of one RDB file, given in the order of their positions. Every method may raise ClientError.
+
+    Set `groups_strings` only for a target with one shard: a string group that spans shards costs more than it saves.
+    """
 
     def __init__(
-        self, target: Target[Position], tally: Tally, on_existing: OnExisting, unsupported: Unsupported
+        self,
+        target: Target[Position],
+        tally: Tally,
+        on_existing: OnExisting,
+        unsupported: Unsupported,
+        *,
+        groups_strings: bool,
     ) -> None:
         self._unsupported = unsupported
         self._target = target
@@ -66,16 +82,29 @@ class Restorer:
         self._doubtful: list[Item] = []  # those of them whose names were taken when they were sent again
         self._declared: set[Command] = set()  # the finished declarations, which may share an offset
         self._absent_at: int | None = None  # that of the last huge string that the target did not have
+        self._groups_strings = groups_strings
+        self._group: dict[bytes, Key] = {}  # the string group that is being filled, by name
+        self._group_database = 0
+        self._group_room = 0  # the keys until it is sent. All count, so that a retry never goes far back in the file
+        self._sent_groups: dict[Position, list[Key]] = {}  # those without a reply, by their tag
+        self._refused: deque[Key] = deque()  # the keys of refused groups, until they are sent again
 
     def reconnect(self) -> Position:
         """Call it while handling `TargetUnavailable`. Returns the position from which to submit the items again."""
         commands = self._target.reconnect()
-        self._maybe_written.update(each.tag.at for each in commands if each.may_be_applied)
-        return commands[0].tag
+        for tag in (each.tag for each in commands if each.may_be_applied):
+            self._maybe_written.update([tag.at], (key.position.at for key in self._sent_groups.get(tag, ())))
+        positions = [each.tag for each in commands] + [key.position for key in (*self._group.values(), *self._refused)]
+        self._group, self._sent_groups, self._refused = {}, {}, deque()
+        return min(positions, key=attrgetter("at"))
 
     def finish(self) -> None:
         """Waits for the outcome of all items."""
+        self._send_group()
         self._target.flush()
+        while self._refused:
+            self._resend_refused()
+            self._target.flush()
         for item in self._doubtful:
             check_written(self._target, item)
 
@@ -92,9 +121,19 @@ class Restorer:
         if position.at > self._last_at:
             self._last_at = position.at
             self._unfinished.add(position.at)
-            self._tally.unconfirmed += isinstance(item, Key)
+            if isinstance(item, Key):
+                self._tally.unconfirmed += 1
+                if self._groups_strings and self._add_to_group(item):
+                    return
         elif position.at not in self._unfinished or (isinstance(item, Declaration) and item.command in self._declared):
             return
+        if self._refused:
+            self._resend_refused()
+        self._write(item)
+
+    def _write(self, item: Item) -> None:
+        """Submits the commands that write only `item`."""
+        position = item.position
         self._target.select(position.database if isinstance(item, Key) else 0, position)
         if isinstance(item, Key):
             if item.string is not None:
@@ -109,6 +148,44 @@ class Restorer:
         else:
             self._declare(item)
             self._declared.add(item.command)
+
+    def _add_to_group(self, key: Key) -> bool:
+        """Returns False if `key` needs a command of its own."""
+        name, value, database = key.name, key.string, key.position.database
+        # MSETNX would accept a name twice.
+        if not self._group_room or database != self._group_database or name in self._group:
+            self._send_group()
+            self._group_database, self._group_room = database, self._target.tunables.import_batch_commands
+        self._group_room -= 1
+        if value is None or key.expire_ms or len(name) + len(value) > _GROUPED_BYTES_MAX:
+            return False
+        self._group[name] = key
+        return True
+
+    def _send_group(self) -> None:
+        if not (keys := list(self._group.values())):
+            return
+        tag, command = keys[0].position, [b"MSET" if self._replaces else b"MSETNX"]
+        for key in keys:
+            command += key.name, key.string or b""
+        self._target.select(tag.database, tag)
+        self._group, self._sent_groups[tag] = {}, keys
+        self._target.add(tag.database, command, tag, on_reply=partial(self._group_replied, tag))
+        self._target.send()
+
+    def _group_replied(self, tag: Position, reply: Any) -> bool:
+        keys = self._sent_groups.pop(tag)
+        if reply in (1, b"OK"):
+            for key in keys:
+                self._count(key, exists=False)
+        else:
+            self._refused += keys
+            self._groups_strings = False  # more would probably be refused too
+        return True
+
+    def _resend_refused(self) -> None:
+        while self._refused:
+            self._write(self._refused.popleft())
 
     def _declare(self, item: Declaration) -> None:
         command, replaces = item.command, self._replaces

@@ -1,0 +1,155 @@
+"""Tests the string groups of an import, which only a target with one shard receives."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import redis
+
+from respkv.admin.client import Address, ClientError
+from respkv.admin.transfer import files
+from respkv.admin.transfer.target.copying import copy_file
+from respkv.admin.transfer.target.tally import Tally
+from respkv.admin.transfer.target.unsupported import Unsupported
+from respkv.constants.tunables import Tunables
+from respkv.keyspace import rdb
+from respkv.keyspace.values import LIST, STRING
+from tests.support.import_faults import fail_after_sending, refuse
+from tests.support.running import respkv
+from tests.support.wire import HOST
+
+LATER_MS = 1 << 42
+TUNABLES = Tunables(import_batch_commands=4, import_retry_s=0)
+STRINGS = {b"k%d" % number: b"v" * number for number in range(20)}
+Row = tuple[int, bytes, int, bytes]
+Copy = Callable[..., Tally]
+
+
+def string(name: bytes, value: bytes, database: int = 0, expire_ms: int = 0) -> Row:
+    return database, name, expire_ms, rdb.dump(STRING, value)
+
+
+ROWS = [string(name, value) for name, value in STRINGS.items()]
+ROWS[6:6] = [(0, b"list", 0, rdb.dump(LIST, [b"a"])), string(b"expiring", b"1", expire_ms=LATER_MS)]
+ROWS += [string(b"long", b"x" * 1000), string(b"k0", b"other", database=1)]
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    with respkv(tmp_path_factory.mktemp("target")) as port:
+        yield port
+
+
+@pytest.fixture
+def client(port: int) -> Iterator[redis.Redis]:
+    with redis.Redis(HOST, port) as client:
+        client.flushall()
+        client.config_resetstat()
+        yield client
+
+
+@pytest.fixture
+def copy(port: int, tmp_path: Path) -> Copy:
+    def copy(rows: Iterable[Row] = ROWS, url: str = f"{HOST}:{port}", **options: Any) -> Tally:
+        tally = Tally()
+        with (tmp_path / "dump.rdb").open("w+b") as file:
+            writer = files.Writer(file)
+            for row in rows:
+                writer.add(*row)
+            writer.close()
+            options = {"replaces": False, "tally": tally, "tunables": TUNABLES} | options
+            copy_file(file, [Address.parse(url)], Mock(), Unsupported(Mock(), skips=False), **options)
+        assert tally.unconfirmed == 0
+        return tally
+
+    return copy
+
+
+def assert_complete(client: redis.Redis) -> None:
+    assert client.mget(STRINGS) == list(STRINGS.values())
+    assert (client.dbsize(), client.pexpiretime("expiring"), client.info("keyspace")["db1"]["keys"]) == (
+        23,
+        LATER_MS,
+        1,
+    )
+
+
+def calls(client: redis.Redis, name: str) -> int:
+    return client.info("commandstats").get(f"cmdstat_{name}", {}).get("calls", 0)
+
+
+@pytest.mark.parametrize("name", ["msetnx", "mset"])
+def test_short_strings_without_expiry_share_commands(client: redis.Redis, copy: Copy, name: str) -> None:
+    assert copy(replaces=name == "mset").copied == len(ROWS)
+    assert (calls(client, name), calls(client, "set")) == (7, 2)
+    assert_complete(client)
+
+
+@pytest.mark.slow
+def test_a_target_with_several_shards_receives_no_groups(copy: Copy, tmp_path: Path) -> None:
+    with respkv(tmp_path, "--cluster-shards", "2") as port, redis.Redis(HOST, port) as client:
+        assert (copy(url=f"{HOST}:{port}").copied, calls(client, "msetnx")) == (len(ROWS), 0)
+
+
+@pytest.mark.parametrize("name", ["k0", "k9", "k19"])
+def test_an_existing_key_affects_no_other_key_of_its_group(client: redis.Redis, copy: Copy, name: str) -> None:
+    client.set(name, "own")
+    tally = copy(keeps_existing=True)
+    assert (tally.copied, tally.kept, client.get(name), client.dbsize()) == (len(ROWS) - 1, 1, b"own", 23)
+    copy(replaces=True)
+    assert_complete(client)
+
+
+def test_the_error_names_the_existing_key_of_a_group(client: redis.Redis, copy: Copy) -> None:
+    client.set("k9", "own")
+    with pytest.raises(ClientError, match=r"BUSYKEY .*\(SET k9\)"):
+        copy()
+    assert client.get("k9") == b"own"
+
+
+def test_a_name_that_occurs_twice_in_a_group_is_a_conflict(client: redis.Redis, copy: Copy) -> None:
+    with pytest.raises(ClientError, match="BUSYKEY"):
+        copy([string(b"twice", b"1"), string(b"twice", b"2")])
+    assert client.get("twice") == b"1"
+
+
+def test_a_user_needs_no_permission_for_groups(client: redis.Redis, copy: Copy, port: int) -> None:
+    client.execute_command("ACL SETUSER writer on >secret ~* +@all -msetnx")
+    assert copy(url=f"redis://writer:secret@{HOST}:{port}").copied == len(ROWS)
+    assert_complete(client)
+
+
+@pytest.mark.parametrize("marker", [b"k1", b"list", b"k9", b"other"])
+def test_a_group_is_counted_once_after_a_lost_connection(
+    client: redis.Redis, copy: Copy, monkeypatch: pytest.MonkeyPatch, marker: bytes
+) -> None:
+    fail_after_sending(monkeypatch, marker, ClientError("the server closed the connection"))
+    assert copy().copied == len(ROWS)
+    assert_complete(client)
+
+
+@pytest.mark.parametrize("marker", [b"k9", b"k12", b"k16"])
+def test_a_lost_connection_hides_no_conflict_in_a_group(
+    client: redis.Redis, copy: Copy, monkeypatch: pytest.MonkeyPatch, marker: bytes
+) -> None:
+    client.set("k9", "own")
+    fail_after_sending(monkeypatch, marker, ClientError("the server closed the connection"))
+    with pytest.raises(ClientError, match="k9"):
+        copy()
+
+
+@pytest.mark.parametrize("start", [b"MSETNX", b"MSETNX k6", b"RESTORE", b"SELECT 1"])
+@pytest.mark.parametrize("kept", [0, 1])
+def test_a_busy_target_loses_no_key_of_a_group(
+    client: redis.Redis, copy: Copy, monkeypatch: pytest.MonkeyPatch, start: bytes, kept: int
+) -> None:
+    if kept:
+        client.set("k5", STRINGS[b"k5"])
+    left = refuse(monkeypatch, start, 1)
+    tally = copy(keeps_existing=bool(kept))
+    assert (tally.copied, tally.kept, left) == (len(ROWS) - kept, kept, [])
+    assert_complete(client)
