@@ -73,6 +73,7 @@ _BULK_STARTS: Final = [CRLF + header for header in BULK_HEADERS]
 _BATCH_ITEMS: Final = 1000
 _BATCH_PAIRS: Final = _BATCH_ITEMS // 2
 _NESTED_BATCH_ITEMS: Final = 50
+_FEW_PAIRS: Final = 4  # from here on, it pays to try `_short_strings`; an array needs twice as many items
 _MANY_ITEMS: Final = 16  # from this length on, an array of similar items is encoded faster by columns
 LARGE_ITEMS: Final = 4000
 _STRINGS: Final = {bytes}
@@ -286,13 +287,32 @@ def _write_items(parts: list[bytes], items: Iterable[Any], protocol: int, short:
 
 
 def _write_array(parts: list[bytes], items: Collection[Any], protocol: int, short: bool) -> None:
-    """Works like `_write_items`, but is much faster for many items of the same shape."""
+    """Works like `_write_items`, but is much faster for items of the same shape."""
     if len(items) > _BATCH_ITEMS:
         _write_batched(parts, items, protocol, short)
+    elif type(next(iter(items), None)) is bytes and (wire := _short_strings(items)):
+        parts.append(wire)
     elif len(items) >= _MANY_ITEMS and (columns := _columns([items], protocol, short)):
         parts.append(_joined(columns))
     else:
         _write_items(parts, items, protocol, short)
+
+
+def _short_strings(items: Iterable[Any]) -> bytes:
+    """Encodes one or more items if all are short strings, and otherwise returns b"".
+
+    Leaving the check of their types to `join` halves the time.
+    """
+    wire = []
+    try:
+        for item in items:
+            wire.append(_BULK_STARTS[len(item)])
+            wire.append(item)
+        wire[0] = wire[0][len(CRLF) :]
+        wire.append(CRLF)
+        return b"".join(wire)
+    except (TypeError, IndexError):
+        return b""
 
 
 def _columns(table: Iterable[Collection[Any]], protocol: int, short: bool) -> list[Collection[bytes]]:
@@ -381,7 +401,7 @@ def _write_each_pair(
 def _write_list(parts: list[bytes], value: list[Any], protocol: int, short: bool) -> None:
     length = len(value)
     parts.append(ARRAY_HEADERS[length] if length < 1024 else b"*%d\r\n" % length)
-    (_write_items if length < _MANY_ITEMS else _write_array)(parts, value, protocol, short)
+    (_write_items if length < 2 * _FEW_PAIRS else _write_array)(parts, value, protocol, short)
 
 
 def _write_set(parts: list[bytes], value: AbstractSet[Any], protocol: int, short: bool) -> None:
@@ -438,10 +458,12 @@ def _write_dict(parts: list[bytes], value: dict[Any, Any], protocol: int, short:
     parts.append(b"*%d\r\n" % (2 * len(value)) if protocol == 2 else b"%%%d\r\n" % len(value))
     if 2 * len(value) > _BATCH_ITEMS:
         _write_batched(parts, chain.from_iterable(value.items()), protocol, short)
-    elif len(value) < 2 * _MANY_ITEMS:
-        _write_each_pair(parts, value.items(), b"", protocol, short)
-    else:
+    elif len(value) >= 2 * _MANY_ITEMS:
         parts.append(_encoded_pairs(value, value.values(), b"", protocol, short))
+    elif len(value) >= _FEW_PAIRS and (wire := _short_strings(chain.from_iterable(value.items()))):
+        parts.append(wire)
+    else:
+        _write_each_pair(parts, value.items(), b"", protocol, short)
 
 
 _WRITERS: Final[dict[type, Callable[[list[bytes], Any, int, bool], None]]] = {
