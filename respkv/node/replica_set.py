@@ -185,7 +185,7 @@ class ReplicaSet:
         for replica in self.replicas.values():
             replica.link_down(peer)
         for handle in self._scheduler.remote.values():
-            handle.link_down(peer)
+            handle.inbox.link_down(peer)
 
     def tick(self) -> None:
         """Founds a new shard, drops removed replicas, and completes the changes whose journal records are now synced.
@@ -351,7 +351,7 @@ class ReplicaSet:
         self._changed(number)
         self._scheduler.forget(replica)
         replica.close()
-        replica.handle.detach()
+        replica.handle.attachment.detach()
         self._drop_log(number, removed_at)
         log.info("replica_dropped", shard=number, index=removed_at)
 

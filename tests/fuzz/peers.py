@@ -471,7 +471,7 @@ class FuzzedNode(FakePeers):
         times = ForwardedTimes([self.replica.handle], coordinator, self.messenger, timekeeper)
         self.add(self.acks, self.evictor, self.endpoints, self.shared_users, times)
         self.handlers.register(raft_validation.SHAPES, self.replica.receive)
-        self.handlers.register(messages.SHAPES, self.replica.handle.receive)
+        self.handlers.register(messages.SHAPES, self.replica.handle.inbox.receive)
         self.replica.group.log.set_voter_status(voter_status)
         self.run_iteration()
         for peer in PEERS:

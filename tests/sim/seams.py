@@ -26,7 +26,7 @@ from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import ShardLog
 from respkv.replies.reply import LargeBulk, RespError
 from respkv.server import process
-from respkv.shard.handle import ShardHandle
+from respkv.shard.attachment import Attachment
 from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.batching.inflight import ForwardedBatch, InFlightBatches
@@ -255,14 +255,14 @@ def _read_order_seams(world: World) -> list[tuple[Any, str, Any]]:
 def _corruption_seams(world: World) -> list[tuple[Any, str, Any]]:
     """Returns the patch that notes when a command fails on corruption that no available replica could repair."""
 
-    def has_intact_copy(self: ShardHandle, corruption: Damaged) -> bool:
+    def has_intact_copy(self: Attachment, corruption: Damaged) -> bool:
         waits = ask(self, corruption)
-        if not waits and lacks_intact_copy(world, self.leadership, corruption.key):
+        if not waits and lacks_intact_copy(world, self._leadership, corruption.key):
             world.lacked_intact_copy_at = world.now
         return waits
 
-    ask = ShardHandle.has_intact_copy
-    return [(ShardHandle, "has_intact_copy", has_intact_copy)]
+    ask = Attachment.has_intact_copy
+    return [(Attachment, "has_intact_copy", has_intact_copy)]
 
 
 def _failed_batch_seams(world: World) -> list[tuple[Any, str, Any]]:

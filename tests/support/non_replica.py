@@ -82,7 +82,7 @@ class NonReplica:
     def report(self, peer: str, leader: Hint, *batches: Outcome) -> None:
         """Responds to an outcome query of the handle as `peer`, which takes `leader` for the leader."""
         assert peer in self.queried
-        self.handle.receive(peer, OutcomeReport(0, leader, 1, -1, list(batches), []).wire())
+        self.handle.inbox.receive(peer, OutcomeReport(0, leader, 1, -1, list(batches), []).wire())
         self.handle.pump()
 
     def confirm(self, peer: str, term: int = 3) -> None:

@@ -278,7 +278,8 @@ class Migrations(Service):
 
     def _extend_shard_report(self, report: ShardReport, migration: Migration) -> ShardReport:
         handle, status = self._handles[report.shard], self._movers[report.shard].status()
-        report = replace(report, is_busy=handle.leader_role is not None and handle.leader_role.execution.is_delayed)
+        role = handle.attachment.leader_role
+        report = replace(report, is_busy=role is not None and role.execution.is_delayed)
         if status is None or status.phase is Phase.DONE:
             return report
         if status.phase is Phase.DROPPING:  # a cancellation that is not committed yet may hide no slots

@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 def _has_requests_in_flight(handle: ShardHandle) -> bool:
     """Whether a request that this node has submitted to the shard has no outcome yet."""
-    inflight, reads, role = handle.inflight, handle.reads, handle.leader_role
+    inflight, reads, role = handle.inflight, handle.reads, handle.attachment.leader_role
     if handle.batcher.callers or inflight.forwards or reads.waiting or reads.asked or handle.blocked.unresolved():
         return True
     batches = inflight.queued_or_proposed() + ([] if role is None else role.execution.batches)

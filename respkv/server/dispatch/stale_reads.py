@@ -25,6 +25,7 @@ from respkv.server.dispatch.multi_step import MultiStepCall, Steps
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reading.reads import ATTEMPTS_MAX
+from respkv.shard.state.prefetching import Prefetcher
 from respkv.storage.errors import Damaged
 from respkv.storage.fetching import Fetch
 from respkv.system.clock import Clock
@@ -91,7 +92,9 @@ def read_when_fetched(call: MultiStepCall, key: bytes) -> Steps[Reply]:
     handle, batch = call.router.handle_of(key), call.batch
     commands = batch.commands[call.token :] if isinstance(batch, PipelineBatch) else [call.args]
     # The later commands are not validated yet, and an unknown one may have the name of an internal operation.
-    fetch = handle.prefetcher.commands([for_shard(call.session, args) for args in commands if args[0] in COMMANDS])
+    fetch = Prefetcher(handle.state).commands(
+        [for_shard(call.session, args) for args in commands if args[0] in COMMANDS]
+    )
     return (yield from _read(call, key, fetch))
 
 

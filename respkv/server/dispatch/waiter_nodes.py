@@ -120,7 +120,7 @@ class WaiterNodes(Service):
 
     def _drop_waiters(self, node: str) -> None:
         for handle in self._handles:
-            if handle.leadership.leads and handle.drop_waiters(node):
+            if handle.leadership.leads and handle.inbox.drop_waiters(node):
                 log.info("waiters_dropped", shard=handle.shard, peer=node)
                 self._messenger.send(node, WaitersDropped(handle.shard))
 

@@ -1,6 +1,6 @@
 """Keeps large requests and slow commands from causing elections.
 
-A node announces a stall by asking the other replicas of all its shards to wait (`ShardHandle.announce_stall`).
+A node announces a stall by asking the other replicas of all its shards to wait (`Attachment.announce_stall`).
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ class ExclusiveRound:
         if job is None:
             return False
         self.review()
-        job, role = self._job, self._home.leader_role
+        job, role = self._job, self._home.attachment.leader_role
         if job is not None and not job.is_started and self._is_caught_up:
             assert role is not None
             job.is_started = True
@@ -91,7 +91,7 @@ class ExclusiveRound:
         return group.readable and group.applied == group.log.last_index and is_idle
 
     def _run(self, job: _Job) -> None:
-        machine, role = self._home.state.writer, self._home.leader_role
+        machine, role = self._home.state.writer, self._home.attachment.leader_role
         assert machine is not None
         assert role is not None
         now_ms = machine.next_timestamp_ms()

@@ -90,14 +90,14 @@ class IndexingTask:
         indexes, now, has_worked = machine.indexes, self._handle.clock.now, False
         try:
             with suppress(Damaged):  # the engine has reported it to the replica, which repairs it
-                while _has_work(machine) or self._handle.throttle.is_awaited:
+                while _has_work(machine) or self._handle.turns.throttle.is_awaited:
                     self._log_build(indexes.is_building)
                     # Repeating at once a slice that has only waited would spin.
                     await (self._worker.pause_unless_idle(now) if has_worked else self._worker.pause())
                     if indexes.lacks_libraries:
                         await self._worker.run(partial(_load_libraries, list(indexes.indexers)))
                     has_worked = not indexes.is_in_use and self._run_slice(machine)
-                    self._handle.throttle.report()
+                    self._handle.turns.throttle.report()
                     self._handle.turns.advance()
                 self._log_build(indexes.is_building)  # another index may be waiting for its file
         except Exception as error:  # noqa: BLE001 - nothing awaits this task

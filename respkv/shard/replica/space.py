@@ -90,7 +90,7 @@ class SpaceGuard:
         self._has_refused_snapshot, self.errno = True, self.errno if error is None else error.errno
         if not follower.is_behind:
             follower.is_behind = True
-            self._handle.stop_following_log()
+            self._handle.attachment.stop_following_log()
 
     def on_error(self, error: BaseException) -> None:
         """Handles an error of the storage engine: halts the replica if the disk is full, and else stops the node."""
@@ -106,7 +106,7 @@ class SpaceGuard:
         has_recurred = now - self._reopened_at < REOPEN_BACKOFF_MAX_S
         self._backoff_s = min(2 * self._backoff_s, REOPEN_BACKOFF_MAX_S) if has_recurred else PROBE_EVERY_S
         self._reopen_at = now + self._backoff_s
-        self._handle.applier.abort()
+        self._handle.attachment.applier.abort()
         self._failed.fail()
         self._group.elections.can_store = False
         self._group.stop_applying()
@@ -144,7 +144,7 @@ class SpaceGuard:
         if not self._group.is_halted:
             log.warning("replica_halted", shard=self._group.shard, reason=reason)
             self._group.follower.halt()
-            self._handle.stop_following_log()
+            self._handle.attachment.stop_following_log()
 
     def _resume(self) -> None:
         if self._group.is_halted:

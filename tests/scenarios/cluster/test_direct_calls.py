@@ -234,7 +234,7 @@ def test_a_direct_call_needs_the_open_execution_of_its_round_on_a_current_leader
 
 
 def test_a_stall_in_a_direct_call_is_announced_before_it_begins(node: Node) -> None:
-    execution, execute, events = node.core.handles[1].leader_role.execution, Participant._execute, []
+    execution, execute, events = node.core.handles[1].attachment.leader_role.execution, Participant._execute, []
 
     def stall(self, part, local, *args):
         if part.is_called:

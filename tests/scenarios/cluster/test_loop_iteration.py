@@ -201,7 +201,7 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(sim: Sim)
         events,
         synced=(node.journal_sync.syncer, "_sync"),
         sent=(node.server, "send_replies"),
-        applied=(handle.applier, "apply"),
+        applied=(handle.attachment.applier, "apply"),
         answered=(caller, "done"),
     )
     sim.act("a", lambda: handle.batcher.set_all(caller, [0], [[b"SET", b"key", b"value"]]))
@@ -239,13 +239,15 @@ def test_a_node_holds_the_batches_of_all_shards_until_an_iteration_adds_nothing(
     with Sim(nodes=1, shards=3) as sim:
         node, caller = sim["a"].core, RecordingCaller()
         del node.pace.poll  # the simulation disables pacing
-        first = [handle.leader_role.proposer.proposed for handle in node.handles]
+        first = [handle.attachment.leader_role.proposer.proposed for handle in node.handles]
         for commands_per_iteration, proposed in (1, [0, 0, 0]), (2, [0, 0, 0]), (0, [1, 1, 0]):
             for shard in [0, 1] * commands_per_iteration:
                 incr = [b"INCR", sim.keys_of_shard(shard)[0].encode()]
                 sim.act("a", partial(node.handles[shard].write, caller, 0, incr))
             run_iteration(sim)
-            assert [each.leader_role.proposer.proposed - first[each.shard] for each in node.handles] == proposed
+            assert [
+                each.attachment.leader_role.proposer.proposed - first[each.shard] for each in node.handles
+            ] == proposed
         sim.run_until(lambda: caller.is_done)
         assert caller.replies == [1, 2, 3] * 2
 

@@ -138,7 +138,7 @@ def test_an_execution_finds_a_record_that_a_merge_has_moved_during_its_fetch():
         cold.set_latency(sim, 1.9)
         wire = sim.send("a", GET_UNDECLARED)
         sim.run(WAIT_S)  # the first execution is abandoned for a prefetch
-        assert sim.handle("a").leader_role.execution.state is State.AWAITS_DISK
+        assert sim.handle("a").attachment.leader_role.execution.state is State.AWAITS_DISK
         cold.set_latency(sim, 0.001)
         files = list(filter(None, sim.replica("a").engine.numbered))
         sim.replica("a").engine.reclaim(wholly=True)

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.parametrize("options", [[], ["EX", 100]], ids=["plain",
 def begin_applying(sim: Sim, options: list) -> None:
     sim["a"].sync_s = (0.1, 0.1)
     sim.send("a", ["SET", "key", VALUE, *options])
-    sim.run_until(lambda: sim.replica("a").handle.applier._chunked_applier._running)
+    sim.run_until(lambda: sim.replica("a").handle.attachment.applier._chunked_applier._running)
 
 
 def test_a_read_does_not_send_the_notifications_early(options):

@@ -94,7 +94,7 @@ def test_a_forwarding_node_waits_while_the_leader_reports_a_delay(sim, command, 
     leader, requests = sim.handle("a"), sim.hold(FORWARD, READ)
     client = sim.send("b", command)
     _, _, request = sim.run_until(lambda: requests.messages)[0]
-    responder = leader._requests._responder
+    responder = leader.inbox._requests._responder
     busy = Forwarded(responder, "b", ForwardResponse, request[2], 1)
     for _ in range(10):
         sim.run(1.3)  # a busy node reports late
@@ -130,7 +130,7 @@ def test_commands_time_out_if_no_leader_follows_the_extension(sim):
 
 def announce_snapshot(sim, name):
     """Tells a handle that a snapshot has replaced its replica, at a moment that a real transfer would hardly hit."""
-    sim.act(name, sim.handle(name).installed)
+    sim.act(name, sim.handle(name).attachment.installed)
 
 
 def test_a_snapshot_ends_in_flight_batches_with_an_unknown_outcome():

@@ -11,6 +11,7 @@ from respkv.constants.tunables import Tunables
 from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import Prefetch
 from respkv.shard.protocol.cross_shard import STEP_OP
+from respkv.shard.state.prefetching import Prefetcher
 from respkv.storage.record import Record
 from tests.sim import cold
 from tests.sim.cluster import Sim
@@ -117,7 +118,7 @@ def filled(*keys, nodes=1):
 
 
 def prefetch(sim, *commands):
-    fetch = sim.act("a", lambda: sim.handle("a").prefetcher.commands(commands))
+    fetch = sim.act("a", lambda: Prefetcher(sim.handle("a").state).commands(commands))
     sim.run_until(lambda: fetch.is_done)
 
 

@@ -253,7 +253,7 @@ def test_reads_in_an_entry_with_an_unknown_outcome_are_retried(sim):
     leader, acks = sim.handle("a"), sim.hold(ACK)
     client = sim.send("b", NEEDS_LOG, "STRLEN log")
     sim.run_until(lambda: leader.inflight.proposals, seconds=0.02)
-    sim.act("a", leader.installed)
+    sim.act("a", leader.attachment.installed)
     acks.release()
     assert client.outcomes() == [0, 0]
     assert_converged(sim, None)

@@ -45,7 +45,7 @@ def direct_call_on_deposed_leader(replace: Replace) -> None:
 
     @wrap(replace, Participant, "call")
     def call(original: Any, self: Participant, round_id: int, commands: Any, size: int) -> Any:
-        if self._handle.leader_role is None or self._handle.leadership.leads:
+        if self._handle.attachment.leader_role is None or self._handle.leadership.leads:
             return original(self, round_id, commands, size)
         deposed.add((self._shard, round_id))
         self._role.execution.abandon()

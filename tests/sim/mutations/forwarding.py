@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
-from respkv.shard.handle import ShardHandle
+from respkv.shard.attachment import Attachment
 from respkv.shard.pipeline.forwarding import outcome_server
 from respkv.shard.pipeline.forwarding.outcome_client import OutcomeClient
 from respkv.shard.pipeline.forwarding.outcome_server import OutcomeServer
@@ -25,7 +25,7 @@ def outcome_log_not_searched(replace: Replace) -> None:
 
 @mutation("a leader reports a batch in its queue as not applied")
 def unanswered_batch_reported_lost(replace: Replace) -> None:
-    replace(ShardHandle, "_unanswered_batches", lambda _self: [])
+    replace(Attachment, "unanswered_batches", lambda _self: [])
 
 
 @mutation("a leader accepts a batch that it has reported as not applied")

@@ -47,7 +47,7 @@ class Node(NonReplica):
         )
         machine = MagicMock(applied=1)
         machine.wait_queues.known_from = 1
-        self.handle.attach(group, machine, NO_SERVER, offload=MagicMock(), fatal=MagicMock())
+        self.handle.attachment.attach(group, machine, NO_SERVER, offload=MagicMock(), fatal=MagicMock())
         return group
 
     @property
@@ -58,7 +58,7 @@ class Node(NonReplica):
 
     def respond(self, status: int, content: Any, kind: int = FORWARDED) -> None:
         peer, message = self.sent[-1]
-        self.handle.receive(peer, [kind, 0, message[2], status, content])
+        self.handle.inbox.receive(peer, [kind, 0, message[2], status, content])
         self.handle.pump()
 
     def last_block(self) -> Block:
@@ -103,7 +103,7 @@ def test_the_replica_is_needed_until_the_batches_that_rely_on_its_log_are_resolv
     node.respond(APPLIED, [1])
     node.confirm("a")
     assert (node.last, node.handle.inflight.needs_log) == (("a", 3), False)
-    node.handle.detach()
+    node.handle.attachment.detach()
     node.respond(APPLIED, [2])
     assert (first.answers, second.answers, node.handle.pending_bytes) == ({0: 1}, {0: 2}, 0)
 
@@ -112,8 +112,8 @@ def test_a_batch_is_not_retried_if_its_link_breaks_after_the_replica_is_detached
     node = Node("a", "b", "c")
     node.attach("a", "b", "x")
     client = node.write(b"1")
-    node.handle.detach()
-    node.handle.link_down("a")
+    node.handle.attachment.detach()
+    node.handle.inbox.link_down("a")
     node.handle.pump()
     assert (outcome(client), len(node.sent)) == ("TIMEOUT", 1)
 
@@ -130,7 +130,7 @@ def test_the_leader_is_found_outside_the_target_although_the_targets_guess_each_
 def test_an_idle_node_stops_using_a_former_leader_before_its_link_closes(event: str) -> None:
     node = Node("d", "c")
     if event == "stepped down":
-        node.handle.receive("a", [STEPPED_DOWN, 0, 9, []])
+        node.handle.inbox.receive("a", [STEPPED_DOWN, 0, 9, []])
     else:
         node.handle.leadership.follow(Shard(0, (), ("d", "c")), ("c", "d", "x"))
     node.write(b"1")
@@ -141,7 +141,7 @@ def test_a_read_only_script_is_retried_after_a_leader_steps_down() -> None:
     node, client = Node("d"), Client()
     node.handle.read(client, 0, [b"EVAL_RO", b"return 7", b"0"])
     node.handle.pump()
-    node.handle.receive("a", [STEPPED_DOWN, 0, 9, []])
+    node.handle.inbox.receive("a", [STEPPED_DOWN, 0, 9, []])
     node.run_iteration()
     assert node.last == ("d", -1)
     node.respond(APPLIED, [7], READ_DONE)
@@ -160,6 +160,6 @@ def test_a_blocked_client_moves_to_a_leader_that_started_from_a_later_snapshot()
     node.respond(REFUSED, ["d", 4])
     node.confirm("d", 4)
     assert node.last_block().known == 5
-    node.handle.receive("a", [STEPPED_DOWN, 0, 90, [blocked.number]])
+    node.handle.inbox.receive("a", [STEPPED_DOWN, 0, 90, [blocked.number]])
     node.respond(APPLIED, [UNKNOWN])
     assert (answers, node.last_block().known) == ([], 90)

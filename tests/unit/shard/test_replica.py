@@ -309,7 +309,7 @@ def test_the_engine_is_closed_only_after_a_large_write_in_flight_finishes(
     def slices() -> Any:
         yield lambda: order.append("written")
 
-    applier = replica.handle.applier._chunked_applier
+    applier = replica.handle.attachment.applier._chunked_applier
     monkeypatch.setattr(applier, "_offload", lambda job, _done: job)  # the job ends only when it is waited for
     assert not applier.advance(slices)
     getattr(replica, ends)()

@@ -74,7 +74,7 @@ class Turns:
     ) -> None:
         self._batcher = batcher
         self._inflight = inflight
-        self._throttle = throttle
+        self.throttle = throttle
         self._budget = budget
         self._backlog = backlog
         self._is_under_way = is_under_way
@@ -95,7 +95,7 @@ class Turns:
         """Holds those commands of a new batch that have to wait. Returns whether any are left for the queue."""
         if len(batch.sinks) >= BATCH_COMMANDS_MAX and batch.origin is None:
             self._senders |= self._overflowing(batch)
-        if not (self._throttle.applies_to(batch) or self._senders or self._budget.is_contended):
+        if not (self.throttle.applies_to(batch) or self._senders or self._budget.is_contended):
             return True
         parts = self._take_waiting(batch, self._senders, is_new=True)
         self._inflight.held.update(parts)
@@ -139,7 +139,7 @@ class Turns:
             return {} if held is None else {batch: held}
         if not (
             (behind and not batch.senders.isdisjoint(behind))
-            or (is_new and self._throttle.applies_to(batch))
+            or (is_new and self.throttle.applies_to(batch))
             or self._budget.costs.any_of(batch.commands)
         ):
             return {}
@@ -165,7 +165,7 @@ class Turns:
         """Puts `sender` in line if its `commands` in `batch` have to wait, and returns what they wait for."""
         if sender == "" or (commands and all(args[0] in NEVER_HELD for args in commands)):  # the node's own work
             return None
-        indexes, is_throttled = self._throttle.written_by(batch, commands) if is_new else (frozenset(), False)
+        indexes, is_throttled = self.throttle.written_by(batch, commands) if is_new else (frozenset(), False)
         costs = list(map(self._budget.costs.of, commands)) if batch.origin is None else []
         if not (sender in behind or is_throttled or (any(costs) and not batch.turn_s)):
             return None
@@ -204,7 +204,7 @@ class Turns:
         line.since = {sender: since for sender, since in line.since.items() if sender in senders and sender not in busy}
         line.work_since = min((each.since for each in held.values() if not each.indexes), default=inf)
         ready: _BySender = {}
-        for batch in self._split_held(self._throttle.waiting() | self._paused())[0]:
+        for batch in self._split_held(self.throttle.waiting() | self._paused())[0]:
             if (sender := held[batch].sender) not in busy:
                 ready.setdefault(sender, []).append(batch)
                 line.join(sender)
@@ -247,7 +247,7 @@ class Turns:
             cost_s += batch_s
             rest = splitting.cut(batch, count) if count < len(batch.sinks) else None
             if held.indexes:
-                index_share += self._throttle.release(batch)
+                index_share += self.throttle.release(batch)
             if rest is not None:
                 inflight.held = {rest: held} | inflight.held
                 break
@@ -286,8 +286,8 @@ class Turns:
         self._drop_departed(has_progress)
         if self._holds_more_than(self.turn_s_max):  # keeps the costs through a long turn or an election
             self._budget.note_contention()
-        for_index = set(self._split_held(self._throttle.waiting())[1])
-        has_indexed, is_notice_due = self._throttle.take_progress(), now >= self._notify_at
+        for_index = set(self._split_held(self.throttle.waiting())[1])
+        has_indexed, is_notice_due = self.throttle.take_progress(), now >= self._notify_at
         if is_notice_due:
             self._notify_at = now + _NOTIFY_EVERY_S
         for batch in list(inflight.held):
