@@ -78,12 +78,14 @@ class ListPage(Items):
 
     Attributes:
         packed_image: the image while the page is packed; it then holds no decoded items.
+        kept_image: the image from which the page was unpacked, until its items change. A read need not encode it again.
         count: the number of items in the packed image.
         in_use: whether the page is among the few that the page cache keeps unpacked for commands. Only the cache may
             pack it then.
     """
 
     packed_image: bytes = b""
+    kept_image: bytes = b""
     count: int = 0
     in_use: bool = False
 
@@ -98,16 +100,25 @@ class ListPage(Items):
     def memory_bytes(self) -> int:
         if self.packed_image:
             return PAGE_BYTES + LIST_BYTES + len(self.key) + len(self.packed_image)
-        return super().memory_bytes
+        return super().memory_bytes + len(self.kept_image)
 
     def image(self) -> bytes:
-        return self.packed_image or encode(self.data)
+        return self.packed_image or self.kept_image or encode(self.data)
+
+    def note(self, *words: Any) -> None:
+        self.kept_image = b""
+        Items.note(self, *words)
+
+    def replay(self, words: list[Any]) -> None:
+        self.kept_image = b""
+        super().replay(words)
 
     def absorb(self, other: Page) -> None:
         assert isinstance(other, ListPage)
         self.unpack()
         other.unpack()
         super().absorb(other)
+        self.kept_image = b""
         if not self.in_use:
             self.pack()
 
@@ -117,9 +128,11 @@ class ListPage(Items):
 
     def pack(self) -> None:
         if len(self.data) >= _WORTH_PACKING:
-            self.packed_image, self.count, self.data = exact_copy(encode(self.data)), len(self.data), []
+            self.packed_image, self.kept_image = self.kept_image or exact_copy(encode(self.data)), b""
+            self.count, self.data = len(self.data), []
 
     def unpack(self) -> None:
         """Decodes a packed page. Call this before its items are read or changed."""
         if self.packed_image:
-            self.data, self.packed_image = decode_items(self.packed_image), b""
+            self.kept_image, self.packed_image = self.packed_image, b""
+            self.data = decode_items(self.kept_image)
