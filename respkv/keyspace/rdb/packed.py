@@ -50,7 +50,7 @@ def unpack(source: Reader, parse: Parse) -> list[bytes]:
     that encoding's parser, such as `zipmap`."""
     data = source.string()
     count = _deduct_items(source, parse, data)
-    source.check()
+    source.pace(len(data))
     return parse(data, count)
 
 
@@ -65,7 +65,7 @@ def reserve(source: Reader, parse: Parse) -> Callable[[], list[bytes]]:
     count = _deduct_items(source, parse, data)
 
     def elements() -> list[bytes]:
-        source.check()
+        source.pace(len(data))
         return parse(data, count)
 
     return elements
@@ -95,39 +95,39 @@ def listpack(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
         raise BadFormat
     size, count = _LISTPACK.unpack_from(data)
     at, found = _LISTPACK.size, []
-    for _ in range(items_max):
-        code = data[at]
-        if code < 0x80:
-            end = at + 1
-            item = _SMALL_INTEGERS[code]
-        elif code < 0xC0:
-            end = at + code - 0x7F
-            item = data[at + 1 : end]
-        elif code < 0xE0:
-            end = at + 2
-            number = (code & 0x1F) << 8 | data[at + 1]
-            item = b"%d" % (number - (number >> 12 << 13))
-        elif code < 0xF0:
-            end = at + 2 + ((code & 0xF) << 8 | data[at + 1])
-            item = data[at + 2 : end]
-        elif code == 0xF0:
-            end = at + 5 + int.from_bytes(data[at + 1 : at + 5], "little")
-            item = data[at + 5 : end]
-        elif code in _LISTPACK_INTEGERS:
-            end = at + 1 + _LISTPACK_INTEGERS[code]
-            item = _integer(data, at + 1, end)
-        else:
-            break
-        if end >= last:
-            raise BadFormat
-        found.append(item)
-        if data[end] == end - at < 0x80:
-            at = end + 1
-        else:
-            back = _back_length(end - at, padded=data[end] == 0)
-            at = end + len(back)
-            if at > last or data[end:at] != back:
+    try:
+        for _ in range(items_max):
+            code = data[at]
+            if code < 0x80:
+                length = 1
+                found.append(_SMALL_INTEGERS[code])
+            elif code < 0xC0:
+                length = code - 0x7F
+                found.append(data[at + 1 : at + length])
+            elif code < 0xE0:
+                length = 2
+                number = (code & 0x1F) << 8 | data[at + 1]
+                found.append(b"%d" % (number - (number >> 12 << 13)))
+            elif code < 0xF0:
+                length = 2 + ((code & 0xF) << 8 | data[at + 1])
+                found.append(data[at + 2 : at + length])
+            elif code == 0xF0:
+                length = 5 + int.from_bytes(data[at + 1 : at + 5], "little")
+                found.append(data[at + 5 : at + length])
+            elif code in _LISTPACK_INTEGERS:
+                length = 1 + _LISTPACK_INTEGERS[code]
+                found.append(_integer(data, at + 1, at + length))
+            else:
+                break
+            at += length
+            if data[at] == length and length < 0x80:
+                at += 1
+            elif data.startswith(back := _back_length(length, padded=data[at] == 0), at):
+                at += len(back)
+            else:
                 raise BadFormat
+    except IndexError:  # an entry extends beyond the end
+        raise BadFormat from None
     if at != last or size != len(data) or count not in (len(found), _MANY):
         raise BadFormat
     return found

@@ -32,6 +32,7 @@ _GAIN_BYTES_MIN: Final = 4
 _LZF_RATIO_MAX: Final = 264 // 3 + 1  # three bytes of LZF expand to at most 264
 _SHORT_LENGTHS: Final = [bytes((length,)) for length in range(1 << 6)]
 _ABOVE_INTEGERS: Final = b":"  # the byte after "9"
+_CHECKED_BYTES: Final = 2 * CHUNK_ITEMS  # an element of a compact encoding has at least two bytes
 UNLIMITED: Final = 1 << 62
 
 
@@ -100,7 +101,7 @@ class Reader:
         available_bytes: the remaining budget for decoded strings, so that a small compressed input cannot exhaust
             memory.
         available_items: the remaining budget for the elements of listpacks and the other compact encodings.
-        check: called before each compact encoding is parsed, so that a slow command can yield to the event loop.
+        check: called periodically, so that a slow command can yield to the event loop.
         before_parsing: called before each step of parsing a large document, with the size of its text.
         longest_bytes: the decoded length of the longest string that was skipped, if that is at least 64.
     """
@@ -124,6 +125,7 @@ class Reader:
         self.check = check
         self.before_parsing = before_parsing
         self.longest_bytes = 0
+        self._unchecked_bytes = 0
         self._data = data
         self.end = end
 
@@ -148,6 +150,16 @@ class Reader:
         """Reads a count of items, and iterates `per_item` times for each. Calls `check` periodically."""
         times = range(per_item * self.length())
         return times if times.stop < CHUNK_ITEMS else chain.from_iterable(in_chunks(times, self.check))
+
+    def pace(self, size_bytes: int) -> None:
+        """Call it before parsing a compact encoding of this size. It calls `check` periodically.
+
+        A small value gets no check: a command that is suspended counts as slow, and others like it then take turns.
+        """
+        self._unchecked_bytes += size_bytes
+        if self._unchecked_bytes >= _CHECKED_BYTES:
+            self._unchecked_bytes = 0
+            self.check()
 
     def length(self) -> int:
         length = self._length_or_code()
@@ -209,19 +221,22 @@ class Reader:
         finally:
             self.available_bytes = available_bytes
 
-    def strings(self, per_item: int = 1) -> list[bytes]:
-        """Reads a count of items, and `per_item` strings for each. It spares the calls of `string` for short ones."""
+    def strings(self, per_item: int = 1, suffix_bytes: int = 0) -> list[bytes]:
+        """Reads a count of items, and `per_item` strings for each. It spares the calls of `string` for short ones.
+
+        Each string is returned together with the `suffix_bytes` that follow it.
+        """
         times, found, short_bytes = self.items(per_item), [], 0
         data, at, end = self._data, self.at, self.end
         for _ in times:
             if at < end and (length := data[at]) < 0x40:
                 start = at + 1
-                at = start + length
+                at = start + length + suffix_bytes
                 short_bytes += length
                 found.append(data[start:at])
             else:
                 self.at = at
-                found.append(self.string())
+                found.append(self.string() + self.take(suffix_bytes) if suffix_bytes else self.string())
                 at = self.at
         self.skip(at - self.at)
         self.spend(short_bytes)
@@ -248,16 +263,16 @@ class Reader:
         if value_bytes > self.longest_bytes:
             self.longest_bytes = value_bytes
 
-    def skip_strings(self, count: int) -> None:
-        """Works like `count` calls of `skip_string`, but spares the calls for short strings."""
-        data, at, end = self._data, self.at, self.end
+    def skip_strings(self, count: int, suffix_bytes: int = 0) -> None:
+        """Skips `count` strings, and `suffix_bytes` after each. It spares the calls of `skip_string` for short ones."""
+        data, at, end, overhead = self._data, self.at, self.end, 1 + suffix_bytes
         for _ in range(count):
             if at < end and (length := data[at]) < 0x40:
-                at += length + 1
+                at += length + overhead
             else:
                 self.at = at
                 self.skip_string()
-                at = self.at
+                at = self.at + suffix_bytes
         self.skip(at - self.at)
 
     def spend(self, count: int) -> None:

@@ -181,9 +181,7 @@ def skip_value(code: int, source: Reader) -> None:
     elif code in _STRINGS_OF_ITEMS:
         source.skip_strings(_STRINGS_OF_ITEMS[code] * source.length())
     elif code == _SORTED_SET_CODE:
-        for _ in range(source.length()):
-            source.skip_string()
-            source.skip(_SCORE.size)
+        source.skip_strings(source.length(), _SCORE.size)
     elif code == _NODES_CODE:
         for _ in range(source.length()):
             source.length()
@@ -207,9 +205,9 @@ def _pairs(words: list[bytes]) -> dict[bytes, bytes]:
     return found
 
 
-def _scores(pairs: list[tuple[bytes, float]]) -> dict[bytes, float]:
-    found = dict(pairs)
-    if len(found) != len(pairs) or any(map(isnan, found.values())):
+def _scores(members: list[bytes], scores: Iterable[float]) -> dict[bytes, float]:
+    found = dict(zip(members, scores, strict=True))
+    if len(found) != len(members) or any(map(isnan, found.values())):
         raise BadFormat
     return found
 
@@ -266,16 +264,18 @@ def _packed_hash_with_expiries(source: Reader) -> list[tuple[bytes, bytes, int]]
 
 
 def _old_sorted_set(source: Reader) -> dict[bytes, float]:
-    return _scores([(source.string(), _text_score(source)) for _ in source.items()])
+    pairs = [(source.string(), _text_score(source)) for _ in source.items()]
+    return _scores([member for member, _ in pairs], [score for _, score in pairs])
 
 
 def _sorted_set(source: Reader) -> dict[bytes, float]:
-    return _scores([(source.string(), _SCORE.unpack(source.take(_SCORE.size))[0]) for _ in source.items()])
+    rows, size = checked(source.strings(1, _SCORE.size), source.check), _SCORE.size
+    return _scores([row[:-size] for row in rows], [_SCORE.unpack(row[-size:])[0] for row in rows])
 
 
 def _packed_scores(words: list[bytes]) -> dict[bytes, float]:
     try:
-        return _scores(list(zip(words[::2], map(float, words[1::2]), strict=True)))
+        return _scores(words[::2], map(float, words[1::2]))
     except ValueError:
         raise BadFormat from None
 

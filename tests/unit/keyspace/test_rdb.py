@@ -318,6 +318,20 @@ def test_packed_elements_count_towards_the_limit(form: Form) -> None:
         load(payload(form.code, form.body), LIMIT, items_max=len(form.content) - 2)
 
 
+def test_a_sorted_set_has_members_of_every_encoding_and_cannot_be_truncated() -> None:
+    scores = {b"": 0.5, b"short": -1.0, b"-300": 2.0, b"packed" * 9: 1e300, bytes(range(70)): float("inf"), b"z": 3.0}
+    dumped = dump(SORTED_SET, scores.items())
+    assert load(dumped, LIMIT).content == scores
+    body = dumped[1:-10]
+    skip_value(dumped[0], source := Reader(body, 0, len(body), version=10, available_bytes=0))
+    assert source.at == len(body)
+    for end in range(len(body)):
+        with pytest.raises(BadFormat):
+            load(payload(dumped[0], body[:end]), LIMIT)
+        with pytest.raises(BadFormat):
+            skip_value(dumped[0], Reader(body, 0, end, version=10, available_bytes=0))
+
+
 def test_too_many_elements_are_refused_before_any_is_parsed() -> None:
     node = b"\x02" + encode_string(listpack([b"1"] * 1000))
     bomb = payload(18, encode_length(100) + node * 100)
@@ -326,4 +340,11 @@ def test_too_many_elements_are_refused_before_any_is_parsed() -> None:
         load(bomb, LIMIT, 99_999, check=lambda: parsed.append(None))
     assert not parsed
     assert len(load(bomb, LIMIT, 100_000, check=lambda: parsed.append(None)).content) == 100_000
-    assert len(parsed) == 100
+    assert len(parsed) == 50
+
+
+@pytest.mark.parametrize("form", FORMS, ids=str)
+def test_a_small_value_is_loaded_without_a_chance_of_suspension(form: Form) -> None:
+    checks: list[None] = []
+    load(payload(form.code, form.body), LIMIT, check=lambda: checks.append(None))
+    assert len(checks) <= len(form.body) // 4000
