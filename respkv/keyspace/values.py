@@ -21,6 +21,8 @@ TREE_FLAG: Final = 32
 """A flag in the type of a large collection, which is stored as a B+ tree under several internal keys."""
 KEY_BYTES_MAX: Final = 65_536
 """The longest key that a client may use."""
+VALUE_BYTES_MAX: Final = 512 << 20
+"""The longest string, or element of a collection."""
 
 T = TypeVar("T")
 

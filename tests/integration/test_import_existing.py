@@ -22,7 +22,6 @@ from respkv.admin.transfer.target.copying import copy_file
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users
 from respkv.cli import transfer
-from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.config import ConfigError
 from respkv.constants.tunables import Tunables
 from respkv.keyspace import rdb
@@ -30,7 +29,7 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.rdb.strings import encode_length
 from respkv.keyspace.rdb.values import VALKEY_VERSION
 from respkv.keyspace.system import RESERVED
-from respkv.keyspace.values import KEY_BYTES_MAX, LIST, STRING
+from respkv.keyspace.values import KEY_BYTES_MAX, LIST, STRING, VALUE_BYTES_MAX
 from respkv.resp.encoder import encode_commands
 from tests.support.import_faults import fail_after_sending, refuse
 from tests.support.running import respkv

@@ -48,7 +48,7 @@ OF_PARSER = ("cyclopts", "rich", "msgspec", "concurrent", "logging")
         ("import {dump} --url {url}", (*OF_NODES, "respkv.shard.state", "pysyncobj", "structlog", "asyncio", "rich")),
         (
             "export --url {url}",
-            (*OF_NODES, "pysyncobj", "respkv.admin.backup.restoring", "respkv.admin.transfer.target"),
+            (*OF_NODES, "respkv.commands", "respkv.shard.state", "pysyncobj", "respkv.admin.transfer.target"),
         ),
     ],
 )

@@ -24,8 +24,8 @@ from respkv.admin.backup.sequencer import Sequencer, first_header
 from respkv.admin.client import ClientError
 from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.export.snapshots import RemoteSnapshot
-from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.keyspace import rdb
+from respkv.keyspace.values import VALUE_BYTES_MAX
 from respkv.shard.protocol.backup import ArchiverReport, SnapshotInfo
 from respkv.shard.state.machine import Machine
 from tests.sim import disk

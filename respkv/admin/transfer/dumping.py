@@ -8,11 +8,11 @@ from typing import Final
 
 import msgspec
 
-from respkv.commands.keys.transfer import encode_collection, encode_key
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.data_types import DATA_TYPES, VALUES
 from respkv.keyspace.collections.shifting import shifted_ms
 from respkv.keyspace.db import Db
+from respkv.keyspace.rdb.stored import encode_collection, encode_key
 from respkv.keyspace.rdb.strings import encode_string
 from respkv.keyspace.rdb.values import STRING_CODE
 from respkv.keyspace.system import DATABASES_MAX

@@ -9,13 +9,14 @@ from __future__ import annotations
 from typing import Final, Literal, NamedTuple
 
 from respkv.commands.core.args import integer, integer_or_error, wrap64
-from respkv.commands.core.context import VALUE_BYTES_MAX, Context
+from respkv.commands.core.context import Context
 from respkv.commands.core.reads import StringParts
 from respkv.commands.core.table import command
 from respkv.commands.strings.bits import bit_offset
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STRING
 from respkv.keyspace.suspension import checked
+from respkv.keyspace.values import VALUE_BYTES_MAX
 from respkv.replies import errors
 from respkv.replies.reply import Reply, RespError
 

@@ -12,13 +12,14 @@ from functools import partial, reduce
 from typing import Final
 
 from respkv.commands.core.args import integer, integer_or_error, wrap64
-from respkv.commands.core.context import VALUE_BYTES_MAX, Context
+from respkv.commands.core.context import Context
 from respkv.commands.core.reads import STRING_LENGTH, StringParts
 from respkv.commands.core.table import KeySpec, command
 from respkv.fileio.checksum import adler32
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import GENERIC, STRING
 from respkv.keyspace.suspension import Check
+from respkv.keyspace.values import VALUE_BYTES_MAX
 from respkv.replies import errors
 from respkv.replies.reply import Reply
 

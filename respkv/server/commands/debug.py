@@ -21,7 +21,6 @@ from typing import Any, TypeVar
 import structlog
 
 from respkv.commands.core.args import at_least, integer
-from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.commands.core.table import command
 from respkv.commands.keys.introspect import string_encoding
 from respkv.config.live import Live
@@ -33,7 +32,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.digest import digest, digest_of_value
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import check_keys, prefix_of
-from respkv.keyspace.values import STRING
+from respkv.keyspace.values import STRING, VALUE_BYTES_MAX
 from respkv.replies import errors
 from respkv.replies.reply import OK, BigNumber, Encoded, Reply, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode

@@ -12,13 +12,12 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.commands.keys.transfer import payload_of, store_value
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.suspension import map_in_chunks
-from respkv.keyspace.values import STRING
+from respkv.keyspace.values import STRING, VALUE_BYTES_MAX
 from respkv.replies import errors
 from respkv.replies.reply import Reply
 from respkv.scripting import Ended

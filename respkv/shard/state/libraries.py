@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from respkv.keyspace.rdb import BadChecksum, BadFormat, dump_libraries, load_libraries
+from respkv.keyspace.rdb.stored import dump_stored_libraries
 from respkv.keyspace.system import TYPE, library_key
 from respkv.replies import errors
 from respkv.replies.reply import RespError
@@ -161,9 +162,8 @@ class Libraries:
         self._engine = None
 
     def dump(self) -> bytes:
-        if not has_lua():  # an export must not need it
-            db = self._db
-            return dump_libraries(db.system_value(key) or b"" for key in sorted(db.system_keys(library_key(b""))))
+        if not has_lua():  # a restore must not need it
+            return dump_stored_libraries(self._db)
         return dump_libraries(library.code for library in self.by_name.values())
 
     def restore(self, payload: bytes, policy: bytes) -> None:

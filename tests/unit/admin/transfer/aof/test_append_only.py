@@ -16,9 +16,9 @@ from respkv.admin.transfer.export import exporting
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.commands.keys.transfer import SWAPPED_MAX
 from respkv.keyspace import rdb
+from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT
 from respkv.resp.encoder import encode_commands
-from respkv.shard.state.machine import Machine
 from respkv.storage.opening import open_engine
 
 
@@ -123,7 +123,7 @@ def test_a_shard_with_expired_hash_fields_is_exported(tmp_path: Path) -> None:
         assert scratch.ScratchShard(engine).execute(written) is None
         writer = files.Writer(output)
         export = exporting._Export(writer, Mock(), Mock())
-        export._write_keys(Machine(engine), progress_per_key=1)
+        export._write_keys(Db(engine), progress_per_key=1)
         assert export.key_count == 1
         writer.close()
     assert contents(output.getvalue())[b"h"][b"b"] == b"2"
