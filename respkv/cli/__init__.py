@@ -2,8 +2,8 @@
 
 The exit status is 0 on success, 1 if the command ran and found a problem, and 2 for a usage or configuration error.
 Such an error is printed on standard error as one line that names the option, never as a traceback. Subcommands are
-imported on demand. `respkv server` and `respkv shell` normally start without `respkv.cli.commands`, the full argument
-parser.
+imported on demand. `respkv server`, `shell` and `export` normally start without `respkv.cli.commands`, the full
+argument parser.
 """
 
 from __future__ import annotations
@@ -65,6 +65,14 @@ def _run_tool(words: Sequence[str]) -> int:
 
             if request := options.plain_request(words[1:]):
                 return command.run(request)
+        if words[:1] == ["export"]:
+            from respkv.system.imports import import_without
+
+            import_without("structlog", "rich")
+            from respkv.cli import export
+
+            if plain := export.plain_request(words[1:]):
+                return export.run(plain)
         from respkv.cli import commands
 
         return commands.run(words)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
-import sys
 from collections.abc import Callable, Mapping
-from importlib import import_module
 from typing import Final
 
 from respkv.cli.credentials import hide_from_process_list
@@ -14,6 +12,7 @@ from respkv.cli.output import resolve_path_argument, suggest_node
 from respkv.config import ConfigError, load, options
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.reporting import suggestions
+from respkv.system.imports import import_without
 
 EXTRA_FLAGS: Final = ("--config", "--cluster-nodes")
 
@@ -43,8 +42,8 @@ def run(
     hide_from_process_list(keep=["--tls-key-file-pass"] if loaded.tls_port == loaded.port else [])
 
     gc.disable()  # objects created by imports are permanent, so the collector need not scan them
-    _import_without("structlog", "rich")
-    _import_without("pysyncobj", "cryptography")
+    import_without("structlog", "rich")
+    import_without("pysyncobj", "cryptography")
     from respkv.net import shared_port
     from respkv.node import engines, node
     from respkv.reporting import log
@@ -74,13 +73,3 @@ def run(
     for option, reason in preflight.warnings(loaded).items():
         log.get_logger().warning("unsafe_configuration", option=option, reason=reason)
     return node.run(loaded, on_listening, on_progress)
-
-
-def _import_without(library: str, extra: str) -> None:
-    """Imports `library` as if its optional dependency `extra`, which a node never uses, were not installed."""
-    if extra not in sys.modules:
-        sys.modules[extra] = None  # type: ignore[assignment]
-        try:
-            import_module(library)
-        finally:
-            del sys.modules[extra]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Annotated
 
 from cyclopts import Parameter
@@ -17,7 +18,6 @@ from respkv.cli.connection import (
     Url,
 )
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
-from respkv.cli.output import refuse, resolve_path_argument
 from respkv.cli.urls import split_list
 
 IMPORT = """Imports all data from an RDB file or an append-only file, which may be gzipped,
@@ -119,15 +119,12 @@ def export(
     allow_incomplete: Annotated[bool, Parameter(help=_WITHOUT_CUT)] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
-    from respkv.cli.export import run_export, run_export_to_stream
+    from respkv.cli.export import Request, run
 
-    url = tls.url(url)
-    if file:
-        path = resolve_path_argument("FILE", file)
-        return run_export(path, url, with_users=users, replaces=replace, allows_incomplete=allow_incomplete)
-    if replace:
-        return refuse("--replace needs FILE")
-    return run_export_to_stream(url, with_users=users, allows_incomplete=allow_incomplete)
+    request = Request(
+        file=file, url=url, tls=asdict(tls), with_users=users, replaces=replace, allows_incomplete=allow_incomplete
+    )
+    return run(request)
 
 
 def compare(

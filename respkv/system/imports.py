@@ -1,4 +1,4 @@
-"""Guards the imports of compiled libraries that a node does not load at its first start.
+"""Imports libraries without their unused extras, and guards compiled ones that a node does not load at its first start.
 
 A library that was compiled for a newer CPU can kill the process, so a child process does a *trial import* first.
 """
@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterable
+from importlib import import_module
 from typing import Final, NamedTuple
 
 IMPORT_LOCK: Final = threading.RLock()
@@ -76,3 +77,13 @@ def trial_import(libraries: Iterable[str]) -> TrialFailure | None:
 
 def _describe_exit(status: int) -> str:
     return next((each.name for each in signal.Signals if each == -status), f"status {status}")
+
+
+def import_without(library: str, extra: str) -> None:
+    """Imports `library` as if its optional dependency `extra` were not installed."""
+    if extra not in sys.modules:
+        sys.modules[extra] = None  # type: ignore[assignment]
+        try:
+            import_module(library)
+        finally:
+            del sys.modules[extra]

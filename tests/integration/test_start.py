@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from respkv import Server
-from respkv.cli import commands, server
+from respkv.cli import commands, export, server
 from respkv.cli.flags import plain_flags
 from respkv.cli.shell import command as shell
 from respkv.cli.shell.options import plain_request
@@ -48,7 +48,15 @@ OF_PARSER = ("cyclopts", "rich", "msgspec", "concurrent", "logging")
         ("import {dump} --url {url}", (*OF_NODES, "respkv.shard.state", "pysyncobj", "structlog", "asyncio", "rich")),
         (
             "export --url {url}",
-            (*OF_NODES, "respkv.commands", "respkv.shard.state", "pysyncobj", "respkv.admin.transfer.target"),
+            (
+                *OF_NODES,
+                "cyclopts",
+                "rich",
+                "respkv.commands",
+                "respkv.shard.state",
+                "pysyncobj",
+                "respkv.admin.transfer.target",
+            ),
         ),
     ],
 )
@@ -143,5 +151,36 @@ def test_the_shell_parses_plain_options_as_the_full_parser_does(
         monkeypatch.setenv("RESPKVCLI_URL", variable)
     commands.run(["shell", *shlex.split(line)])
     request = plain_request(shlex.split(line))
+    assert (request is not None) == plain
+    assert request is None or [request] == understood
+
+
+@pytest.mark.parametrize("variable", [None, "", "other:7001"])
+@pytest.mark.parametrize(
+    ("line", "plain"),
+    [
+        ("", True),
+        ("'' --users", True),
+        ("'a b.rdb' --url h:1 --replace --allow-incomplete", True),
+        ("[1] --url= --cert a --key b --cacert=c --sni d", True),
+        ("--url h:1 a.rdb", True),
+        ("--url a.rdb", True),
+        ("--users a.rdb", True),
+        ("--users a.rdb --replace", False),
+        ("a.rdb b.rdb", False),
+        ("- --users", False),
+        ("--users=false", False),
+        ("a.rdb --help", False),
+    ],
+)
+def test_the_export_parses_plain_options_as_the_full_parser_does(
+    line: str, plain: bool, variable: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    understood: list[object] = []
+    monkeypatch.setattr(export, "run", lambda request: understood.append(request) or 0)
+    if variable is not None:
+        monkeypatch.setenv("RESPKVCLI_URL", variable)
+    commands.run(["export", *shlex.split(line)])
+    request = export.plain_request(shlex.split(line))
     assert (request is not None) == plain
     assert request is None or [request] == understood
