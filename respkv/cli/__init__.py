@@ -15,11 +15,10 @@ import sys
 from collections.abc import Sequence
 
 from respkv.admin.tls import move_to_environment
-from respkv.cli import credentials, server
+from respkv.cli import credentials
 from respkv.cli.flags import VERSION_LINE, plain_flags
 from respkv.cli.output import print_error, refuse
 from respkv.config import ConfigError
-from respkv.config.redis_flags import redis_flags
 from respkv.reporting import suggestions
 from respkv.system import stdio
 
@@ -31,6 +30,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     words = sys.argv[1:] if argv is None else argv
     try:
         if words[:1] == ["server"]:  # a node masks its arguments after it has loaded its configuration
+            from respkv.cli import server
+            from respkv.config.redis_flags import redis_flags
+
             flags = redis_flags(words[1:]) or plain_flags(words[1:], server.known_flags())
             if flags is not None:
                 return server.run(move_to_environment(flags))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tomllib
 import unicodedata
 from typing import Any, Final
 
@@ -25,6 +24,8 @@ def decoded(data: bytes) -> str:
 
 def parse_toml(data: bytes) -> dict[str, Any]:
     """Parses the content of a TOML file. Raises ValueError with the reason."""
+    import tomllib  # slow to import, and most tools read no configuration
+
     text = decoded(data)
     try:
         return tomllib.loads(text)

@@ -9,7 +9,6 @@ import difflib
 import os
 import re
 from collections.abc import Iterable
-from fractions import Fraction
 from pathlib import Path
 from typing import Final
 
@@ -60,6 +59,8 @@ def _is_in_use(path: Path) -> bool:
 
 def size_advice(value: object) -> str:
     """Says how to write a rejected size. It converts notations such as `2Gi`, `1.5gb`, `512 MiB` and `1tb`."""
+    from fractions import Fraction  # slow to import, and every tool imports this module
+
     match = _FOREIGN_SIZE.fullmatch(str(value).lower())
     if match is None:
         return "write a whole number of bytes, or of kb, mb or gb"

@@ -15,7 +15,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import shutil
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -119,6 +118,8 @@ def _completed(match: re.Match[str]) -> str:
 
 def _program() -> str:
     """Returns the shortest command that runs this installation from any terminal and directory."""
+    import shutil  # it imports the compression libraries, and most commands suggest nothing
+
     scripts = (Path(sys.argv[0]).absolute(), Path(sys.executable).parent / "respkv")
     script = next((each for each in scripts if each.name == "respkv" and each.is_file()), None)
     if script is None:

@@ -34,13 +34,14 @@ OF_OTHERS = {
 OF_NODES = ("respkv.node", "respkv.server", "uvloop")
 OF_ENGINES = ("respkv.commands", "respkv.storage", "structlog", "asyncio", "numpy")
 OF_PARSER = ("cyclopts", "rich", "msgspec", "concurrent", "logging")
+OF_RARE_USE = ("tomllib", "fractions", "shutil", "subprocess")
 
 
 @pytest.mark.parametrize(
     ("words", "unwanted"),
     [
         ("--version", OF_NODES + OF_ENGINES + OF_PARSER),
-        ("shell --url {url} -n 1 PING", OF_NODES + OF_ENGINES + OF_PARSER),
+        ("shell --url {url} -n 1 PING", OF_NODES + OF_ENGINES + OF_PARSER + OF_RARE_USE),
         ("shell --url {url} --pipe", OF_NODES + OF_ENGINES + OF_PARSER),
         ("health --url {url}", (*OF_NODES, *OF_ENGINES, "rich", "msgspec")),
         ("status --url {url} --json", (*OF_NODES, *OF_ENGINES, "rich")),
@@ -55,6 +56,7 @@ OF_PARSER = ("cyclopts", "rich", "msgspec", "concurrent", "logging")
                 "respkv.commands",
                 "respkv.shard.state",
                 "pysyncobj",
+                "respkv.admin.backup.restoring",
                 "respkv.admin.transfer.target",
             ),
         ),
