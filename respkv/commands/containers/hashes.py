@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from itertools import chain
 
 from respkv.commands.core import longdouble
 from respkv.commands.core.args import INT_MAX, INT_MIN, integer, integer_or_error
@@ -16,7 +15,7 @@ from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import HASH
 from respkv.replies import errors
-from respkv.replies.reply import OK, Reply
+from respkv.replies.reply import OK, Pairs, Reply
 from respkv.replies.reply_limit import Meter
 
 _hash_write = partial(command, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0")
@@ -265,5 +264,5 @@ def hrandfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key cursor:integer [MATCH pattern] [COUNT count:integer] [NOVALUES@7.4.0]",
 )
 def hscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    cursor, found = scan_members(db, HashValue, args)
-    return [cursor, list(chain.from_iterable(found))]
+    cursor, fields, values = scan_members(db, HashValue, args)
+    return [cursor, Pairs.of_columns(fields, values).words if values else fields]

@@ -164,8 +164,8 @@ def srandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key cursor:integer [MATCH pattern] [COUNT count:integer]",
 )
 def sscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    cursor, found = scan_members(db, SetValue, args)
-    return [cursor, [item[0] for item in found]]
+    cursor, members, _ = scan_members(db, SetValue, args)
+    return [cursor, members]
 
 
 @command(

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from respkv.commands.core.args import INT_MAX, integer, integer_between, scan_cursor
 from respkv.commands.core.context import Context
-from respkv.commands.core.glob import key_matcher
+from respkv.commands.core.glob import key_filter
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.values import Mapping
@@ -36,13 +36,6 @@ class ScanOptions:
     pattern: bytes | None = None
     type_name: str | None = None
     with_values: bool = True
-
-    def select(self, items: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-        """Returns the (member, value) pairs that match the pattern, without their values if those are omitted."""
-        if self.pattern is not None:
-            matches = key_matcher(self.pattern)
-            items = [item for item in items if matches(item[0])]
-        return items if self.with_values else [item[:1] for item in items]
 
 
 def scan_options(args: list[bytes], start: int, *, of_keys: bool = False, without: bytes = b"") -> ScanOptions:
@@ -73,18 +66,20 @@ def scan_options(args: list[bytes], start: int, *, of_keys: bool = False, withou
     return options
 
 
-def scan_members(db: Db, kind: type[Mapping], args: list[bytes]) -> tuple[bytes, Sequence[tuple[Any, ...]]]:
-    """Implements HSCAN, SSCAN and ZSCAN. Returns the next cursor and a tuple per member.
+def scan_members(db: Db, kind: type[Mapping], args: list[bytes]) -> tuple[bytes, list[bytes], list[Any]]:
+    """Implements HSCAN, SSCAN and ZSCAN. Returns the next cursor, the members, and their values or scores.
 
-    Each tuple holds the member and its value or score, unless the options omit those.
+    The last list is empty for a set, and if the options omit it.
     """
     cursor = scan_cursor(args[2])
     value = db.collection(kind, args[1])
     if value is None:
-        return b"0", []
+        return b"0", [], []
     options = scan_options(args, 3, without=_WITHOUT.get(kind, b""))
-    next_cursor, found = value.listed_scan(cursor, options.count, options.select)
-    return b"%d" % next_cursor, found
+    select = iter if options.pattern is None else key_filter(options.pattern)
+    with_values = options.with_values and kind in _WITHOUT
+    next_cursor, members, values = value.listed_scan(cursor, options.count, select, with_values=with_values)
+    return b"%d" % next_cursor, members, values
 
 
 def random_members(db: Db, kind: type[Mapping], args: list[bytes], ctx: Context, option: bytes = b"") -> Reply:
@@ -111,7 +106,7 @@ def random_members(db: Db, kind: type[Mapping], args: list[bytes], ctx: Context,
 
 
 def common_members(values: Sequence[Mapping | None], step: int = CHUNK_ITEMS) -> Iterable[list[bytes]]:
-    """The members that all `values` have, in lists of at most `step`. None stands for a missing key."""
+    """The members that all `values` have, in lists that start with at most `step`. None stands for a missing key."""
     found = [value for value in values if value is not None]
     if len(found) < len(values):
         return ()

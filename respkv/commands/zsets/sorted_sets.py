@@ -22,7 +22,7 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SORTED_SET
 from respkv.replies import errors
-from respkv.replies.doubles import short_double
+from respkv.replies.doubles import short_doubles
 from respkv.replies.reply import NULL_ARRAY, Pairs, Reply
 from respkv.replies.reply_limit import Meter
 
@@ -348,9 +348,12 @@ def zrandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key cursor:integer [MATCH pattern] [COUNT count:integer] [NOSCORES@8.1.0]",
 )
 def zscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    cursor, found = scan_members(db, SortedSetValue, args)
-    text_of = short_double if ctx.short_doubles() and _fits_listpack(db, args[1]) else b"%.17g".__mod__
-    return [cursor, [word for member, *scores in found for word in (member, *map(text_of, scores))]]
+    cursor, members, scores = scan_members(db, SortedSetValue, args)
+    if not scores:
+        return [cursor, members]
+    is_short = ctx.short_doubles() and _fits_listpack(db, args[1])
+    texts = short_doubles(scores) if is_short else [b"%.17g" % score for score in scores]
+    return [cursor, Pairs.of_columns(members, texts).words]
 
 
 def _fits_listpack(db: Db, key: bytes) -> bool:

@@ -28,9 +28,9 @@ class SetValue(Mapping):
     def listed_fields(self) -> Iterable[bytes]:
         return self._as_intset() or super().listed_fields()
 
-    def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
+    def _in_redis_order(self) -> dict[bytes, Any] | None:
         members = self._as_intset()
-        return [(member, True) for member in members] if members else None
+        return dict.fromkeys(members, True) if members else None
 
     def _as_intset(self) -> list[bytes] | None:
         return self._db.encodings.as_intset(self.fields(), len(self))

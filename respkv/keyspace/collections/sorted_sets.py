@@ -112,10 +112,10 @@ class SortedSetValue(Mapping):
         """All members from the highest score down, as ZRANDMEMBER lists a whole sorted set in Redis."""
         return self.names(0, len(self), Meter(self._db.tunables))[::-1]
 
-    def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
+    def _in_redis_order(self) -> dict[bytes, Any] | None:
         if isinstance(self.root, Root) and self._db.encodings.of(self) != "listpack":
             return None
-        return self.slice(0, len(self))
+        return dict(self.slice(0, len(self)))
 
     def slice(self, start: int, stop: int, meter: Meter | None = None) -> list[tuple[bytes, float]]:
         """The members with ranks `[start:stop]`, with their scores. `meter` checks the members of a large sorted set

@@ -12,7 +12,7 @@ import random
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, compress, filterfalse, islice
+from itertools import chain, filterfalse, islice
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from respkv.constants.tunables import Tunables
@@ -22,7 +22,7 @@ from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.collections.pages import Bound, Page
 from respkv.keyspace.collections.tree import Path, Root, TreeNode, count_items
 from respkv.keyspace.suspension import CHUNK_ITEMS, Check, in_chunks
-from respkv.keyspace.values import TREE_FLAG
+from respkv.keyspace.values import HASH, TREE_FLAG
 from respkv.replies.reply_limit import Meter
 from respkv.storage.batch import Batch
 
@@ -30,8 +30,8 @@ LOOKUPS_PER_CHECK: Final = 16
 """The number of tree lookups between two checks for whether to suspend a slow command. A check reads the clock."""
 _LOOKUP_COST: Final = 4  # looking up a field in a large collection costs as much as iterating over this many
 
-Selection = Callable[[list[Any]], list[Any]]
-"""Reduces some (field, value) pairs of a scan to what the reply needs of them."""
+Selection = Callable[[Iterable[bytes]], Iterable[bytes]]
+"""Chooses the fields of a page that a scan returns."""
 C = TypeVar("C", bound="Collection")
 
 
@@ -263,14 +263,14 @@ class Mapping(Collection):
         """All fields and values, in no particular order. The collection must not change meanwhile."""
         root = self.root
         if isinstance(root, Root):
-            return (item for page, _ in self._pages(root, 0) for item in page.data.items())
+            return chain.from_iterable(map(dict.items, self.by_page()))
         assert isinstance(root, Fields)
         return root.data.items()
 
     def fields(self) -> Iterable[bytes]:
         root = self.root
         if isinstance(root, Root):
-            return (field for page, _ in self._pages(root, 0) for field in page.data)
+            return chain.from_iterable(self.by_page())
         assert isinstance(root, Fields)
         return root.data
 
@@ -309,7 +309,8 @@ class Mapping(Collection):
                 found[field] = data[field]
 
     def intersection(self, others: list[Mapping], step: int = CHUNK_ITEMS) -> Iterator[list[bytes]]:
-        """Yields lists of the fields that are also in all `others`. It looks up `step` fields at a time."""
+        """Yields lists of the fields that are also in all `others`. It looks up `step` fields at first,
+        and then twice as many each time, up to `CHUNK_ITEMS`."""
         for data in self.by_page():
             rest = iter(data)
             while fields := list(islice(rest, step)):  # a page grows without bounds until it is written
@@ -319,6 +320,7 @@ class Mapping(Collection):
                     if not fields:
                         break
                 yield fields
+                step = min(2 * step, CHUNK_ITEMS)
 
     def difference(self, others: Iterable[Mapping | None]) -> dict[bytes, Any]:
         """The items whose fields are in none of `others`. Raises RespError at the reply size limit."""
@@ -389,56 +391,53 @@ class Mapping(Collection):
             found += picked
         return found
 
-    def listed_scan(self, cursor: int, count: int, select: Selection) -> tuple[int, list[Any]]:
-        """Like `scan`, for a reply: in Redis's order where it defines one. Raises RespError at the reply size limit."""
-        ordered = None if cursor else self._in_redis_order()
-        return self.scan(cursor, count, Meter(self._db.tunables), select) if ordered is None else (0, select(ordered))
+    def listed_scan(
+        self, cursor: int, count: int, select: Selection, *, with_values: bool
+    ) -> tuple[int, list[bytes], list[Any]]:
+        """Like `scan`, for a reply: in Redis's order where it defines one. Raises RespError at the reply size limit.
 
-    def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
+        Returns the next cursor, the fields that `select` chooses, and their values if `with_values` is set.
+        """
+        ordered = None if cursor else self._in_redis_order()
+        fields, values, following, meter = list[bytes](), list[Any](), 0, Meter(self._db.tunables)
+        for data, following in self._scanned(cursor, count) if ordered is None else [(ordered, 0)]:  # noqa: B007 - the last is used
+            selected = list(select(data))
+            meter.add_strings(selected)
+            fields += selected
+            if with_values:
+                found = data.values() if len(selected) == len(data) else [data[field] for field in selected]
+                if self.type == HASH:
+                    meter.add_strings(found)
+                values += found
+        return following, fields, values
+
+    def _in_redis_order(self) -> dict[bytes, Any] | None:
         """All items in Redis's order, if Redis would return them in one sorted SSCAN or ZSCAN reply (an intset or a
         listpack); otherwise None."""
         return None
 
-    def scan(
-        self, cursor: int, count: int, meter: Meter | None = None, select: Selection = list
-    ) -> tuple[int, list[tuple[bytes, Any]]]:
+    def scan(self, cursor: int, count: int) -> tuple[int, list[tuple[bytes, Any]]]:
         """Returns the next cursor (0 at the end) and about `count` items from `cursor` on. A small collection is
-        returned whole. `select` is applied to each page, and `meter` checks its result against the reply size limit.
+        returned whole.
 
         An item that exists from the first to the last call is returned at least once: the cursor is a lower bound for
         field checksums, which never change.
         """
-        root = self.root
-        if not isinstance(root, Root):
-            return 0, select(list(self.items()) if cursor == 0 else self._from(cursor))
-        found: list[tuple[bytes, Any]] = []
-        node_bound = cursor
-        while count > 0:
-            page, following = self._page_from(root, node_bound)
-            items = list(compress(page.data.items(), map(cursor.__le__, map(crc32, page.data))))
-            count -= len(items)
-            items = select(items)
-            if meter is not None:
-                meter.add(list(chain.from_iterable(items)))
-            found += items
-            if following is None:
-                return 0, found
-            node_bound = following
-        return node_bound, found
+        pages = list(self._scanned(cursor, count))
+        return pages[-1][1], [item for data, _ in pages for item in data.items()]
 
-    def _from(self, cursor: int) -> list[tuple[bytes, Any]]:
-        return [item for item in self.items() if crc32(item[0]) >= cursor]
-
-    def _page_from(self, root: Root, checksum: int) -> tuple[Fields, int | None]:
-        """The leaf page for fields with this checksum, and the lower bound of the next page, if there is one."""
-        following: Any = None
-        node = root.tops[0]
+    def _scanned(self, cursor: int, count: int) -> Iterator[tuple[dict[bytes, Any], int]]:
+        """Yields the items of `scan` page by page, with the cursor after each page. Do not modify them."""
         while True:
-            at = bisect_right(node.bounds, checksum, 1) - 1
-            if at + 1 < len(node):
-                following = node.bounds[at + 1]
-            child = self._db.pages.child(root, 0, node, at)
-            if not isinstance(child, TreeNode):
-                assert isinstance(child, Fields)
-                return child, following
-            node = child
+            path, page = self._descend(0, cursor)
+            data, first, following = page.data, 0, 0
+            for node, at in path:
+                bounds: list[Any] = node.bounds
+                first = bounds[at] if at else first
+                following = bounds[at + 1] if at + 1 < len(bounds) else following
+            if cursor > first:  # pages have been merged since the previous call
+                data = {field: value for field, value in data.items() if crc32(field) >= cursor}
+            yield data, following
+            cursor, count = following, count - len(data)
+            if count <= 0 or not cursor:
+                return
