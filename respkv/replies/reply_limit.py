@@ -21,7 +21,18 @@ from typing import Any, Final, TypeVar
 
 from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.replies import errors
-from respkv.replies.reply import ByProtocol, Encoded, LargeBulk, OrderedSet, PairMap, Pairs, RespError, Simple, Verbatim
+from respkv.replies.reply import (
+    ByProtocol,
+    Decimal,
+    Encoded,
+    LargeBulk,
+    OrderedSet,
+    PairMap,
+    Pairs,
+    RespError,
+    Simple,
+    Verbatim,
+)
 
 CLIENT_BYTES_MAX: Final = DEFAULT_TUNABLES.reply_bytes_max
 """The limit on a client's undelivered replies in total. It has room for one reply of the maximum size."""
@@ -39,7 +50,7 @@ ALLOWANCE_BYTES: Final = 1 << 20
 
 T = TypeVar("T")
 
-SCALARS: Final = frozenset((int, float, bool, type(None), Simple))
+SCALARS: Final = frozenset((int, float, bool, type(None), Simple, Decimal))
 """Reply types of negligible size, which count only as `ELEMENT_BYTES` in an array or map."""
 _MANY_ELEMENTS: Final = 8  # from this length on, a flat array is measured faster without a Python loop
 _FEW_ELEMENTS: Final = 32  # as most transactions, pops and small hashes reply

@@ -33,7 +33,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from collections.abc import Set as AbstractSet
-from itertools import chain, islice, repeat
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final
 
@@ -76,7 +76,7 @@ _NESTED_BATCH_ITEMS: Final = 50
 _FEW_PAIRS: Final = 4  # from here on, it pays to try `_short_strings`; an array needs twice as many items
 _MANY_ITEMS: Final = 16  # from this length on, an array of similar items is encoded faster by columns
 LARGE_ITEMS: Final = 4000
-_STRINGS: Final = {bytes}
+_COLLECTIONS: Final = {list, dict, OrderedSet, Pairs, ByProtocol}
 _NESTED: Final = {list, dict}
 
 
@@ -140,7 +140,20 @@ def _is_large(reply: Any, protocol: int) -> bool:
     nested = items.values() if type(items) is dict else items
     if len(items) >= LARGE_ITEMS:
         return True
-    return set(map(type, nested)) != _STRINGS and any(map(_is_large, nested, repeat(protocol)))
+    return _has_large(nested, protocol)
+
+
+def _has_large(replies: Collection[Any], protocol: int) -> bool:
+    """Whether `_is_large` holds for any of `replies`. Many short arrays are examined together."""
+    if _COLLECTIONS.isdisjoint(map(type, replies)):
+        return False
+    joined: list[Any] = []
+    for reply in replies:
+        if type(reply) is list and len(reply) < _MANY_ITEMS:
+            joined += reply
+        elif type(reply) in _COLLECTIONS and _is_large(reply, protocol):
+            return True
+    return _has_large(joined, protocol)
 
 
 def free_gradually(replies: list[Reply], check: Callable[[], None]) -> None:
@@ -326,8 +339,8 @@ def _columns(table: Iterable[Collection[Any]], protocol: int, short: bool) -> li
         kind, *other_kinds = set(map(type, items))
         if other_kinds:
             return []
-        if kind is float:
-            texts = short_doubles(list(items)) if short else [b"%.17g" % value for value in items]
+        if kind is float or kind is Decimal:
+            texts = [value.text for value in items] if kind is Decimal else _double_texts(items, short)
             columns += _bulk_starts(texts) if protocol == 2 else [b"\r\n,"] * len(texts), texts
         elif kind is bytes and (starts := _bulk_starts(items)):
             columns += starts, items
@@ -338,6 +351,10 @@ def _columns(table: Iterable[Collection[Any]], protocol: int, short: bool) -> li
         else:
             return []
     return columns
+
+
+def _double_texts(values: Collection[float], short: bool) -> list[bytes]:
+    return short_doubles(list(values)) if short else [b"%.17g" % value for value in values]
 
 
 def _array_columns(arrays: Collection[list[Any]], protocol: int, short: bool) -> list[Collection[bytes]]:

@@ -7,7 +7,18 @@ from typing import Any
 import hiredis
 import pytest
 
-from respkv.replies.reply import NULL_ARRAY, OK, ByProtocol, OrderedSet, Pairs, Push, RespError, Simple, Verbatim
+from respkv.replies.reply import (
+    NULL_ARRAY,
+    OK,
+    ByProtocol,
+    Decimal,
+    OrderedSet,
+    Pairs,
+    Push,
+    RespError,
+    Simple,
+    Verbatim,
+)
 from respkv.resp import encoder
 from respkv.resp.encoder import encode, encode_checked, encode_collection, encode_commands, free_gradually
 
@@ -134,6 +145,12 @@ def test_a_collection_is_encoded_as_its_items_are(last: Any, count: int, protoco
             assert encode(Pairs(pairs), 3) == b"*2\r\n".join([b"*%d\r\n" % count, *each])
 
 
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_many_coordinates_are_encoded_as_each_one_is(protocol: int) -> None:
+    points = [[Decimal(b"%d.5" % number), Decimal(b"-1")] for number in range(20)]
+    assert encode(points, protocol) == b"".join([b"*20\r\n", *(encode(point, protocol) for point in points)])
+
+
 @pytest.mark.slow
 def test_large_replies_take_linear_time() -> None:
     reply = [[b"%d" % n, n, {b"k": n}] for n in range(20_000)]
@@ -152,6 +169,7 @@ def test_commands_are_arrays_of_bulk_strings() -> None:
         lambda: [b"%d" % number for number in range(5000)],
         lambda: [[number, None] for number in range(5000)],
         lambda: [b"a", [[b"%d" % number, [b"b", b"c"]] for number in range(5000)]],
+        lambda: [[b"a", [1]], [b"b", [[b"c"] * 5000]]],
         lambda: {b"%d" % number: b"v" for number in range(5000)},
         lambda: {b"stream": [[b"%d" % number, [b"b", b"c"]] for number in range(5000)]},
         lambda: ByProtocol([b"a"] * 5000, {b"results": [b"a"] * 5000}),
