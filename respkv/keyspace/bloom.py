@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from respkv.keyspace.hyperloglog import murmur64
+from respkv.keyspace.murmur import murmur64
 from respkv.keyspace.suspension import Check
 from respkv.replies.errors import KnownError
 
