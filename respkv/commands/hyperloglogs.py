@@ -17,7 +17,7 @@ from respkv.keyspace.values import ReadNeedsLog
 from respkv.replies import errors
 from respkv.replies.reply import OK, Reply, Simple
 
-_PARTS_MAX: Final = 32  # updating more registers than this in place is slower than rewriting the value
+_PARTS_MAX: Final = 256  # updating more registers than this in place is slower than rewriting the value
 
 _hyperloglog = partial(command, group="hyperloglog", since="2.8.9")
 

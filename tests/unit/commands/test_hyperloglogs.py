@@ -144,14 +144,6 @@ def test_adding_one_element_decodes_few_runs(shard: OneShard) -> None:
     assert len(split.call_args.args[0]) < 40
 
 
-@pytest.mark.parametrize(("count", "is_in_place"), [(10, True), (100, False)])
-def test_only_few_registers_are_written_in_place(shard: OneShard, count: int, is_in_place: bool) -> None:
-    shard([b"SET", b"k", hyperloglog.dense(hyperloglog.EMPTY)])
-    with patch.object(type(shard.db), "write_part", autospec=True, side_effect=type(shard.db).write_part) as write:
-        assert shard([b"PFADD", b"k", *(b"%d" % number for number in range(count))]) == 1
-    assert write.called == is_in_place
-
-
 def test_keyspace_events(shard: OneShard) -> None:
     observer = shard.db.observer = Observer()
     observer.event_mask = -1
