@@ -341,7 +341,7 @@ def test_a_target_needs_its_password_and_every_database(source, cli, monkeypatch
 
 
 def writes_keys(data: bytes) -> bool:
-    return b"\r\nRESTORE\r\n" in data or b"\r\nSET\r\n" in data
+    return any(b"\r\n%b\r\n" % name in data for name in (b"RESTORE", b"SET", b"MSET", b"MSETNX"))
 
 
 @one_engine
