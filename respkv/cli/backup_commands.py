@@ -229,6 +229,9 @@ def restore(
     tls: TlsFlags = NO_TLS,
     sentinel: SentinelFlags = NO_SENTINEL,
 ) -> int:
+    from respkv.system.imports import import_without
+
+    import_without("structlog", "rich")
     from respkv.cli import restore
 
     if os.path.isfile(destination):  # noqa: PTH113 - never raises

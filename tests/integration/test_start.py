@@ -73,6 +73,13 @@ def test_a_short_command_imports_no_heavy_module(
     assert [name for name in modules if name in unwanted] == []
 
 
+def test_a_restore_imports_no_state_machine(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", TELLING, "restore", str(tmp_path), "--to", str(tmp_path / "dump.rdb")]
+    modules = set(subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout.split())
+    assert "respkv.admin.backup.restoring" in modules
+    assert modules.isdisjoint((*OF_NODES, "respkv.shard.state", "rich"))
+
+
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
     with Server() as node:

@@ -29,9 +29,9 @@ from respkv.commands.core.glob import key_matcher
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.shifting import shifted_ms
 from respkv.keyspace.db import Db
+from respkv.keyspace.rdb.stored import dump_stored_libraries
 from respkv.keyspace.rdb.values import EXPIRING_HASH
 from respkv.keyspace.system import DATABASES_MAX, USERS
-from respkv.shard.state.machine import Machine
 from respkv.storage.engine import Engine
 
 OWN_KEYS: Final = frozenset((RECORDS_KEY, POSITION_KEY))
@@ -120,18 +120,18 @@ class Restore:
         writer, lacks_indexes = None, self._scope.with_indexes
         with blaming_base_copy(), closing(self._parts(advance)) as parts:
             for engine, ahead_ms, databases, time_us in parts:
-                machine = Machine(engine)
-                machine.db.ahead_ms = ahead_ms
-                writer = writer or self._begin(output, machine)
+                db = Db(engine)
+                db.ahead_ms = ahead_ms
+                writer = writer or self._begin(output, db)
                 if not databases:
                     continue
                 if lacks_indexes and 0 in databases:
-                    self._contents.declarations, lacks_indexes = declarations_of(machine.db), False
+                    self._contents.declarations, lacks_indexes = declarations_of(db), False
                     writer.add_declarations(self._contents.declarations)
                 share = self._total / len(self._point.period.base_for(self._point.time_us).contents.shards)
-                keys = self._keys(machine.db, databases, max(time_us // 1000, engine.clock_ms - ahead_ms))
+                keys = self._keys(db, databases, max(time_us // 1000, engine.clock_ms - ahead_ms))
                 self._contents.key_count += write_keys(
-                    writer, machine.db, keys, self._warn, advance, share / max(1, len(engine))
+                    writer, db, keys, self._warn, advance, share / max(1, len(engine))
                 )
         assert writer is not None
         writer.close()
@@ -150,12 +150,12 @@ class Restore:
                 for flushed in replay_burst(self._catalog, burst, shard, engine, replay.states) if burst else ():
                     yield _Part(engine, ahead_ms, *flushed)
 
-    def _begin(self, output: Output, first_shard: Machine) -> Writer:
+    def _begin(self, output: Output, first_shard: Db) -> Writer:
         if self._scope.with_users:
-            self._contents.users = _users_of(first_shard.db)
+            self._contents.users = _users_of(first_shard)
         writer = Writer(output, aux={AUX_FIELD: self._contents.users} if self._contents.users else {})
         if self._scope.with_functions:
-            writer.add_libraries(payload := first_shard.scripts.libraries.dump())
+            writer.add_libraries(payload := dump_stored_libraries(first_shard))
             self._contents.libraries = libraries_in(payload)
         return writer
 
