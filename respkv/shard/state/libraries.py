@@ -162,7 +162,7 @@ class Libraries:
         self._engine = None
 
     def dump(self) -> bytes:
-        if not has_lua():  # a restore must not need it
+        if not has_lua():  # `by_name` compiles the libraries
             return dump_stored_libraries(self._db)
         return dump_libraries(library.code for library in self.by_name.values())
 
