@@ -21,7 +21,7 @@ from respkv.text.printable import printable
 
 _FORMAT_ARGUMENTS_MAX: Final = 32
 _CALLS_PER_CHECK: Final = 2000
-_RESULT_BYTES_PER_ROW: Final = 32  # on average, in a batch; it has room for a formatted time
+_RESULT_BYTES_MAX: Final = 64  # a result may fill every row of a batch, and later steps process those at once
 _POINT_BYTES_MAX: Final = 128
 _POINT_SEPARATOR: Final = re.compile(rb"[ ,]")
 
@@ -247,18 +247,17 @@ def call_on_arrays(name: str, function: Callable[..., Value], operands: list[Arr
 def _call_for_distinct(function: Callable[..., Value], operands: list[Array], budget: Budget) -> Array:
     """Calls `function` once for each distinct combination of arguments.
 
-    Raises NotVectorized if a call fails or returns null or a list, or if the results are long.
+    Raises NotVectorized if a call fails or returns null, a list or a long string.
     """
     grouping = Grouping.of(operands, budget)
-    results, room_bytes = [], _RESULT_BYTES_PER_ROW * len(grouping.labels)
+    results = []
     for part in chunks(grouping.firsts(), budget.check, _CALLS_PER_CHECK):
         for arguments in zip(*[operand[part].tolist() for operand in operands], strict=True):
             try:
                 result = function(*arguments)
             except RespError:
                 raise NotVectorized from None
-            room_bytes -= size_bytes(result)
-            if room_bytes < 0 or not isinstance(result, float | bytes):
+            if size_bytes(result) > _RESULT_BYTES_MAX or not isinstance(result, float | bytes):
                 raise NotVectorized
             results.append(result)
             budget.check()

@@ -56,9 +56,10 @@ def test_sorting_by_distance_takes_the_positions_from_the_index(load: str) -> No
     assert (rows_of(reply), shards.reads) == ([{"place": "13.200 52", "away": "0"}], 0)
 
 
-def test_long_results_of_a_function_are_not_held_for_a_whole_batch(shards: Shards) -> None:
+@pytest.mark.parametrize("argument", ["@n", "@parity"], ids=["distinct", "repeated"])
+def test_long_results_of_a_function_are_not_held_for_a_whole_batch(shards: Shards, argument: str) -> None:
     with patch.object(Budget, "spend", autospec=True) as spend:
-        assert rows_of(shards(f"* FILTER \"format('{'x' * 100}%s', @n)\" LIMIT 0 1"))
+        assert rows_of(shards(f"* FILTER \"format('{'x' * 100}%s', {argument})\" LIMIT 0 1"))
     assert spend.call_count > COUNT
 
 
