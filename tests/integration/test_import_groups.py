@@ -13,6 +13,7 @@ import redis
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import files
 from respkv.admin.transfer.target.copying import copy_file
+from respkv.admin.transfer.target.restorer import Restorer
 from respkv.admin.transfer.target.tally import Tally
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.constants.tunables import Tunables
@@ -153,3 +154,25 @@ def test_a_busy_target_loses_no_key_of_a_group(
     tally = copy(keeps_existing=bool(kept))
     assert (tally.copied, tally.kept, left) == (len(ROWS) - kept, kept, [])
     assert_complete(client)
+
+
+def test_keys_that_a_lost_attempt_may_have_written_are_not_plainly_reported_as_existing(
+    client: redis.Redis, copy: Copy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_after_sending(monkeypatch, b"k9", ClientError("the server closed the connection"))
+    tally = copy(keeps_existing=True)
+    assert tally.kept
+    assert tally.describe_result().endswith(f"kept (up to {tally.kept} of them copied before a retry)")
+    assert_complete(client)
+
+
+def test_a_retry_does_not_return_to_a_refused_group(
+    client: redis.Redis, copy: Copy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.set("key0", "own")
+    resumed, reconnect = [], Restorer.reconnect
+    monkeypatch.setattr(Restorer, "reconnect", lambda self: resumed.append(reconnect(self)) or resumed[-1])
+    fail_after_sending(monkeypatch, b"key90", ClientError("the server closed the connection"))
+    copy([string(b"key%d" % number, b"v") for number in range(100)], keeps_existing=True)
+    assert client.dbsize() == 100
+    assert resumed[0].at > 70 * len(b"key10" + b"v")

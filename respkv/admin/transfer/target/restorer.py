@@ -85,7 +85,7 @@ class Restorer:
         self._groups_strings = groups_strings
         self._group: dict[bytes, Key] = {}  # the string group that is being filled, by name
         self._group_database = 0
-        self._group_room = 0  # the keys until it is sent. All count, so that a retry never goes far back in the file
+        self._keys_until_send = 0  # keys outside the group count too, so that a retry never goes far back in the file
         self._sent_groups: dict[Position, list[Key]] = {}  # those without a reply, by their tag
         self._refused: deque[Key] = deque()  # the keys of refused groups, until they are sent again
 
@@ -150,13 +150,15 @@ class Restorer:
             self._declared.add(item.command)
 
     def _add_to_group(self, key: Key) -> bool:
-        """Returns False if `key` needs a command of its own."""
+        """Sends the string group if it is due, and adds `key` to the next. Returns False if it cannot join one."""
         name, value, database = key.name, key.string, key.position.database
-        # MSETNX would accept a name twice.
-        if not self._group_room or database != self._group_database or name in self._group:
+        # A repeated name starts a new group, because MSETNX would not report it as a conflict.
+        if not self._keys_until_send or database != self._group_database or name in self._group:
             self._send_group()
-            self._group_database, self._group_room = database, self._target.tunables.import_batch_commands
-        self._group_room -= 1
+            self._group_database, self._keys_until_send = database, self._target.tunables.import_batch_commands
+        self._keys_until_send -= 1
+        if not self._groups_strings:  # sending has revealed a refusal
+            return False
         if value is None or key.expire_ms or len(name) + len(value) > _GROUPED_BYTES_MAX:
             return False
         self._group[name] = key
@@ -306,6 +308,7 @@ class Restorer:
             tally.copied += 1
         elif self._on_existing == "keep":
             tally.kept += 1
+            tally.maybe_copied += key.position.at in self._maybe_written
         elif self._may_have_written(key):
             tally.copied += 1
         else:

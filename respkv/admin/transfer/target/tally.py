@@ -16,6 +16,7 @@ class Tally:
         copied: the keys that were written.
         kept, kept_libraries: the keys and function libraries that were left out because the target has their names.
         kept_declarations: the same for search indexes and aliases.
+        maybe_copied: those of the `kept` keys that an earlier attempt, whose reply was lost, may have written.
         arriving: the keys that were left out because their slots still belonged to another master.
         unconfirmed: the keys that were submitted, but have no reply yet.
         followed: the writes of a running source that were replayed after its snapshot.
@@ -27,6 +28,7 @@ class Tally:
     kept: int = 0
     kept_libraries: int = 0
     kept_declarations: int = 0
+    maybe_copied: int = 0
     arriving: int = 0
     unconfirmed: int = 0
     followed: int = 0
@@ -37,7 +39,8 @@ class Tally:
         """Describes a complete copy."""
         parts = [f"{counted(self.copied, 'key')} copied"]
         if self.kept:
-            parts.append(f"{counted(self.kept, 'existing key')} kept")
+            doubt = f" (up to {self.maybe_copied} of them copied before a retry)" if self.maybe_copied else ""
+            parts.append(f"{counted(self.kept, 'existing key')} kept{doubt}")
         if self.kept_libraries:
             parts.append(
                 f"{self.kept_libraries} existing function librar{'ies' if self.kept_libraries > 1 else 'y'} kept"
