@@ -73,7 +73,7 @@ _BULK_STARTS: Final = [CRLF + header for header in BULK_HEADERS]
 _BATCH_ITEMS: Final = 1000
 _BATCH_PAIRS: Final = _BATCH_ITEMS // 2
 _NESTED_BATCH_ITEMS: Final = 50
-_FEW_PAIRS: Final = 4  # from here on, it pays to try `_short_strings`; an array needs twice as many items
+_SHORT_STRINGS_MIN: Final = 8  # from this many items on, it pays to try `_short_strings`
 _MANY_ITEMS: Final = 16  # from this length on, an array of similar items is encoded faster by columns
 LARGE_ITEMS: Final = 4000
 _COLLECTIONS: Final = {list, dict, OrderedSet, Pairs, ByProtocol}
@@ -418,7 +418,7 @@ def _write_each_pair(
 def _write_list(parts: list[bytes], value: list[Any], protocol: int, short: bool) -> None:
     length = len(value)
     parts.append(ARRAY_HEADERS[length] if length < 1024 else b"*%d\r\n" % length)
-    (_write_items if length < 2 * _FEW_PAIRS else _write_array)(parts, value, protocol, short)
+    (_write_items if length < _SHORT_STRINGS_MIN else _write_array)(parts, value, protocol, short)
 
 
 def _write_set(parts: list[bytes], value: AbstractSet[Any], protocol: int, short: bool) -> None:
@@ -477,7 +477,7 @@ def _write_dict(parts: list[bytes], value: dict[Any, Any], protocol: int, short:
         _write_batched(parts, chain.from_iterable(value.items()), protocol, short)
     elif len(value) >= 2 * _MANY_ITEMS:
         parts.append(_encoded_pairs(value, value.values(), b"", protocol, short))
-    elif len(value) >= _FEW_PAIRS and (wire := _short_strings(chain.from_iterable(value.items()))):
+    elif 2 * len(value) >= _SHORT_STRINGS_MIN and (wire := _short_strings(chain.from_iterable(value.items()))):
         parts.append(wire)
     else:
         _write_each_pair(parts, value.items(), b"", protocol, short)

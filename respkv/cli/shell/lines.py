@@ -23,7 +23,7 @@ _START: Final = re.compile(rb"(?:\s*%b){0,8}\s*" % _BOM)  # concatenated files h
 _NAME: Final = re.compile(rb"\S{0,100}")
 _ASCII: Final = re.compile(rb"[!-~]*")
 _ORDINARY: Final = re.compile(rb"([A-Za-z.]+ [^\r\n#%b]*)\r?\n" % _BOM[:1])
-"""A line that lacks every byte which `_command_text` could reject."""
+"""A line that `_command_text` cannot reject: it has a plain name, and no `#`, inner CR or byte-order mark."""
 _RESP_HEADER: Final = re.compile(rb"\*\d+")
 _RESP_COUNT: Final = re.compile(rb"\*(\d{1,10})\r\n")
 _RESP_LENGTH: Final = re.compile(rb"\$(\d{1,10})\r\n")

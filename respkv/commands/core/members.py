@@ -106,7 +106,7 @@ def random_members(db: Db, kind: type[Mapping], args: list[bytes], ctx: Context,
 
 
 def common_members(values: Sequence[Mapping | None], step: int = CHUNK_ITEMS) -> Iterable[list[bytes]]:
-    """The members that all `values` have, in lists that start with at most `step`. None stands for a missing key."""
+    """The members that all `values` have, in lists; the first has at most `step`. None stands for a missing key."""
     found = [value for value in values if value is not None]
     if len(found) < len(values):
         return ()

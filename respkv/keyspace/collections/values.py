@@ -30,7 +30,7 @@ LOOKUPS_PER_CHECK: Final = 16
 """The number of tree lookups between two checks for whether to suspend a slow command. A check reads the clock."""
 _LOOKUP_COST: Final = 4  # looking up a field in a large collection costs as much as iterating over this many
 
-Selection = Callable[[Iterable[bytes]], Iterable[bytes]]
+FieldFilter = Callable[[Iterable[bytes]], Iterable[bytes]]
 """Chooses the fields of a page that a scan returns."""
 C = TypeVar("C", bound="Collection")
 
@@ -392,7 +392,7 @@ class Mapping(Collection):
         return found
 
     def listed_scan(
-        self, cursor: int, count: int, select: Selection, *, with_values: bool
+        self, cursor: int, count: int, select: FieldFilter, *, with_values: bool
     ) -> tuple[int, list[bytes], list[Any]]:
         """Like `scan`, for a reply: in Redis's order where it defines one. Raises RespError at the reply size limit.
 
@@ -435,7 +435,7 @@ class Mapping(Collection):
                 bounds: list[Any] = node.bounds
                 first = bounds[at] if at else first
                 following = bounds[at + 1] if at + 1 < len(bounds) else following
-            if cursor > first:  # pages have been merged since the previous call
+            if cursor > first:  # the cursor is inside the page, as after a merge or in a small collection
                 data = {field: value for field, value in data.items() if crc32(field) >= cursor}
             yield data, following
             cursor, count = following, count - len(data)

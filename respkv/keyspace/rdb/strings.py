@@ -154,7 +154,7 @@ class Reader:
     def pace(self, size_bytes: int) -> None:
         """Call it before parsing a compact encoding of this size. It calls `check` periodically.
 
-        A small value gets no check: a command that is suspended counts as slow, and others like it then take turns.
+        Small values add up to one check, because a suspended command counts as slow, and similar ones then take turns.
         """
         self._unchecked_bytes += size_bytes
         if self._unchecked_bytes >= _CHECKED_BYTES:

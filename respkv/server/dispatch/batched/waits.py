@@ -111,5 +111,5 @@ class ImpliedWaits:
 
 
 def _followers_of_majority(group: Group | None) -> int:
-    """Returns how many followers have a committed entry at least, as far as this node knows."""
+    """Returns the fewest followers that hold any committed entry, as far as this node knows."""
     return 0 if group is None else len(group.configuration.voters) // 2
