@@ -299,8 +299,8 @@ app.command(node_commands.health, name="health", help=node_commands.HEALTH)
 
 def run(words: Sequence[str]) -> int:
     """Runs the command line `words` and returns the exit status. Raises ClientError, ConfigError and OSError."""
-    if words and words[0] in ("import", "export"):  # the parser would take `-`, the standard stream, for an option
-        words = ["" if word == "-" else word for word in words]
+    if words and words[0] in ("import", "export"):
+        words = [transfer_commands.STANDARD_STREAM if word == "-" else word for word in words]
     if words and words[0] == "shell":
         from respkv.cli.shell.options import separate_options
 

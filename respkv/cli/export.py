@@ -43,7 +43,7 @@ def plain_request(words: Sequence[str]) -> Request | None:
     """Parses the export's arguments if its options are plain (`plain_flags`), and any file comes first or last."""
     for files, options in (((), words), (words[:1], words[1:]), (words[-1:], words[:-1])):
         flags = plain_flags(options, _WITH_VALUE, _SWITCHES)
-        if flags is not None and not (file := "".join(files)).startswith("-"):
+        if flags is not None and not (file := "".join(files)).startswith("-") and all(files):
             break
     else:
         return None

@@ -19,6 +19,7 @@ from respkv.cli.connection import (
 )
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
 from respkv.cli.urls import split_list
+from respkv.config import ConfigError
 
 IMPORT = """Imports all data from an RDB file or an append-only file, which may be gzipped,
 or from a running Redis, Valkey or Redis Cluster.
@@ -79,11 +80,24 @@ _OTHER_SERVER = f"The other server: redis://host:port[/database]. {_SERVERS}"
 _SKIP = "Omit unsupported keys and search indexes, databases that the target lacks, and later writes to them."
 _PARTIAL_SOURCE = "Import a source that cannot be read completely, such as a truncated append-only file."
 _WITHOUT_CUT = "Export the shards at different points in time if the cluster cannot do it at one."
-_FILE = "The file to write; it must not exist. A name that ends in .gz selects gzip. [default: standard output]"
+_FILE = (
+    "The file to write, which must not exist, or - for standard output. A name that ends in .gz selects gzip. "
+    "[default: standard output]"
+)
+
+STANDARD_STREAM = "\0"
+"""Replaces the argument `-`, which the parser would take for an option. No real argument can equal it."""
+
+
+def _file_name(argument: str, name: str) -> str:
+    """Returns "" for the standard stream. Raises ConfigError for an empty argument, as from an unset variable."""
+    if not argument:
+        raise ConfigError(name, "must not be empty; write - for the standard stream")
+    return "" if argument == STANDARD_STREAM else argument
 
 
 def import_(
-    source: Annotated[str, Parameter(name="SOURCE", help=_SOURCE, show_default=False)] = "",
+    source: Annotated[str, Parameter(name="SOURCE", help=_SOURCE, show_default=False)] = STANDARD_STREAM,
     /,
     *,
     url: Url = DEFAULT_URL,
@@ -100,6 +114,7 @@ def import_(
     from respkv.cli import transfer
     from respkv.constants.tunables import Tunables
 
+    source = _file_name(source, "SOURCE")
     source_url, urls = source_tls.urls(source if transfer.is_address(source) else "", url, tls)
     source, url = source_url or source, tls.select(url, split_list(urls))
     return transfer.run_import(
@@ -110,7 +125,7 @@ def import_(
 
 
 def export(
-    file: Annotated[str, Parameter(name="FILE", help=_FILE, show_default=False)] = "",
+    file: Annotated[str, Parameter(name="FILE", help=_FILE, show_default=False)] = STANDARD_STREAM,
     /,
     *,
     url: Url = DEFAULT_URL,
@@ -121,6 +136,7 @@ def export(
 ) -> int:
     from respkv.cli.export import Request, run
 
+    file = _file_name(file, "FILE")
     request = Request(
         file=file, url=url, tls=asdict(tls), with_users=users, replaces=replace, allows_incomplete=allow_incomplete
     )

@@ -90,6 +90,8 @@ def test_server_help_shows_choices_and_defaults_in_valid_syntax() -> None:
         (["cluster", "DIR", "--hosts", ""], "--hosts: must be one address or one for each of the 3 nodes, not ''"),
         (["cluster", "", "--init-only"], "DIR: must not be empty"),
         (["check", ""], "DIR: must not be empty"),
+        (["export", "", "--url", "127.0.0.1:1"], "FILE: must not be empty"),
+        (["import", "", "--url", "127.0.0.1:1"], "SOURCE: must not be empty"),
         (["cluster", "DIR", "--hosts", "a b"], "--hosts: must be a host name or address, not 'a b'"),
         (["status", "--url", "http://x"], "--url: must look like redis://"),
         (["status", "--url", "redis://x:99999"], "--url: must look like redis://"),
