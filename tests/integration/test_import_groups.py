@@ -118,6 +118,13 @@ def test_a_name_that_occurs_twice_in_a_group_is_a_conflict(client: redis.Redis, 
     assert client.get("twice") == b"1"
 
 
+def test_the_rules_in_the_manual_suffice_at_the_target(client: redis.Redis, copy: Copy, port: int) -> None:
+    rules = (Path(__file__).parents[2] / "docs/reference/transfer.md").read_text().split("## At the target")[1]
+    client.execute_command("ACL SETUSER documented on >secret " + rules.split("```")[1].removeprefix("text"))
+    large = 1, b"large", 0, rdb.dump(LIST, [b"%d" % number for number in range(100_000)])
+    assert copy([*ROWS, large], url=f"redis://documented:secret@{HOST}:{port}").copied == len(ROWS) + 1
+
+
 def test_a_user_needs_no_permission_for_groups(client: redis.Redis, copy: Copy, port: int) -> None:
     client.execute_command("ACL SETUSER writer on >secret ~* +@all -msetnx")
     assert copy(url=f"redis://writer:secret@{HOST}:{port}").copied == len(ROWS)
@@ -176,3 +183,8 @@ def test_a_retry_does_not_return_to_a_refused_group(
     copy([string(b"key%d" % number, b"v") for number in range(100)], keeps_existing=True)
     assert client.dbsize() == 100
     assert resumed[0].at > 70 * len(b"key10" + b"v")
+
+
+def test_a_key_that_has_expired_is_not_reported_as_copied(client: redis.Redis, copy: Copy) -> None:
+    tally = copy([string(b"old", b"1", expire_ms=1000), string(b"new", b"1", expire_ms=LATER_MS)])
+    assert (tally.describe_result(), client.keys()) == ("1 key copied, 1 expired key left out", [b"new"])

@@ -32,6 +32,7 @@ from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.values import KEY_BYTES_MAX
 from respkv.replies.errors import KnownError, busy_key
+from respkv.system.clock import SYSTEM_CLOCK
 
 OnExisting = Literal["fail", "keep", "replace"]
 """What an import does with a key, library, index or alias that the target already has."""
@@ -306,6 +307,8 @@ class Restorer:
         tally.unconfirmed -= 1
         if not exists:
             tally.copied += 1
+            if key.expire_ms:
+                tally.expired += key.expire_ms <= SYSTEM_CLOCK.unix_ms()
         elif self._on_existing == "keep":
             tally.kept += 1
             tally.maybe_copied += key.position.at in self._maybe_written

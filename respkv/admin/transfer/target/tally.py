@@ -14,6 +14,7 @@ class Tally:
 
     Attributes:
         copied: the keys that were written.
+        expired: those of them whose expiry had passed, so that the target did not keep them.
         kept, kept_libraries: the keys and function libraries that were left out because the target has their names.
         kept_declarations: the same for search indexes and aliases.
         maybe_copied: those of the `kept` keys that an earlier attempt, whose reply was lost, may have written.
@@ -25,6 +26,7 @@ class Tally:
     """
 
     copied: int = 0
+    expired: int = 0
     kept: int = 0
     kept_libraries: int = 0
     kept_declarations: int = 0
@@ -37,7 +39,9 @@ class Tally:
 
     def describe_result(self) -> str:
         """Describes a complete copy."""
-        parts = [f"{counted(self.copied, 'key')} copied"]
+        parts = [f"{counted(self.copied - self.expired, 'key')} copied"]
+        if self.expired:
+            parts.append(f"{counted(self.expired, 'expired key')} left out")
         if self.kept:
             doubt = f" (up to {self.maybe_copied} of them copied before a retry)" if self.maybe_copied else ""
             parts.append(f"{counted(self.kept, 'existing key')} kept{doubt}")
@@ -55,7 +59,8 @@ class Tally:
         """Describes what an import has written that stops now."""
         unconfirmed = f" (and up to {self.unconfirmed} more, unconfirmed)" if self.unconfirmed else ""
         followed = f", {counted(self.followed, 'write')} followed" if self.followed else ""
-        return f"{counted(self.copied, 'key')} written{unconfirmed}{followed}{describe_skipped(self.skipped)}"
+        written = counted(self.copied - self.expired, "key")
+        return f"{written} written{unconfirmed}{followed}{describe_skipped(self.skipped)}"
 
 
 def describe_skipped(count: int) -> str:
