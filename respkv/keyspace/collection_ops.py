@@ -118,13 +118,11 @@ class CollectionOps(WriteTxn):
                 return None
             root = self._root_in_flight(key)
         else:
-            version = engine.record_version(key)
+            if batch is None or (state is None and not batch.cleared):
+                version = engine.live_version(key, self.now_ms)
+            else:
+                version = engine.record_version(key) if batch.is_live(key, self.now_ms) else None
             if version is None:
-                return None
-            if batch is not None and (state is not None or batch.cleared):
-                if not batch.is_live(key, self.now_ms):
-                    return None
-            elif 0 < (engine.expiry(key) or 0) <= self.now_ms:
                 return None
             root = self.pages.at_version(key, version)
         if root is None:

@@ -482,6 +482,9 @@ class Reader(Statistics, KeyReader, Protocol):
     def record_version(self, key: bytes) -> int | None:
         """The version of the newest record of `key`; None if it is absent."""
 
+    def live_version(self, key: bytes, now_ms: int) -> int | None:
+        """Like `record_version`, but also None if `key` has expired at `now_ms`."""
+
     def value_version(self, key: bytes) -> int | None:
         """Like `record_version`, but a delta that changes only the expiry of a base leaves it unchanged."""
 

@@ -110,6 +110,7 @@ def test_an_absent_key_is_absent_for_every_query(engine: Engine) -> None:
         assert {
             engine.stored_expiry(key),
             engine.record_version(key),
+            engine.live_version(key, 0),
             engine.value_version(key),
             engine.base_version(key),
             engine.measure(key, 0),
@@ -222,6 +223,14 @@ def test_each_version_changes_with_the_writes_that_it_tracks(engine: Engine) -> 
     assert changed_by(lambda batch: batch.expire(b"0key", 99)) == [True, False, False]
     assert changed_by(lambda batch: batch.patch(b"0key").write(0, b"x")) == [True, True, False]
     assert changed_by(lambda batch: batch.put(b"0key", LARGE)) == [True, True, True]
+
+
+def test_a_key_has_a_live_version_until_it_expires(engine: Engine) -> None:
+    put(engine, b"0key", value=LARGE)
+    assert engine.live_version(b"0key", 99) == engine.record_version(b"0key")
+    with entry(engine) as batch:
+        batch.expire(b"0key", 99)
+    assert [engine.live_version(b"0key", now_ms) for now_ms in (98, 99)] == [engine.record_version(b"0key"), None]
 
 
 def test_appended_versions_identify_the_last_entry(engine: Engine) -> None:

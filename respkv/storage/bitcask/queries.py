@@ -82,6 +82,14 @@ class KeydirQueries(BitcaskReader):
         entry = self.buckets[self.bucket_of(key)].get(key)
         return entry if entry is None or entry < CHAIN_MIN else newest(entry)
 
+    def live_version(self, key: bytes, now_ms: int) -> int | None:
+        """Like `record_version`, but also None if `key` has expired at `now_ms`."""
+        bucket = self.bucket_of(key)
+        entry = self.buckets[bucket].get(key)
+        if entry is None or 0 < self._expiries[bucket].get(key, 0) <= now_ms:
+            return None
+        return entry if entry < CHAIN_MIN else newest(entry)
+
     def value_version(self, key: bytes) -> int | None:
         """The location of the base of `key` if only its expiry has changed since, otherwise its whole chain."""
         entry = self.buckets[self.bucket_of(key)].get(key)

@@ -265,6 +265,10 @@ class RocksDBReader:
         head = self._head(key)
         return None if head is None else head.version
 
+    def live_version(self, key: bytes, now_ms: int) -> int | None:
+        head = self._head(key)
+        return None if head is None or 0 < head.expire_ms <= now_ms else head.version
+
     def value_version(self, key: bytes) -> int | None:
         head = self._head(key)
         return None if head is None else head.version if head.chain is None else head.chain.value_version
