@@ -134,7 +134,7 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
                 failing_on_eviction(address),
                 reporting_incomplete(job.tally, f"to complete it, run it again with {own.flags()}", "restore"),
             ):
-                job.copy(file, "the keys")
+                job.copy(file, "the keys", is_own=True)
         job.report()
         if contents.expired_count:
             say(f"{counted(contents.expired_count, 'key')} left out, having expired since that point")

@@ -81,15 +81,17 @@ class Import:
         name: object,
         following: Following | None = None,
         on_foreign_indexes: OnForeignIndexes | None = None,
+        *,
+        is_own: bool = False,
     ) -> None:
-        """Copies an RDB file with a progress bar. If it is a snapshot, `following` replays the writes after it."""
+        """Runs `copy_file` with a progress bar. If the file is a snapshot, `following` replays the writes after it."""
         with progress(f"copying {name}") as on_progress:
             copy_file(
                 file, self.target, on_progress, self.unsupported, replaces=self.replaces, tally=self.tally,
                 keeps_existing=self.keeps_existing, only_database=self.only_database,
                 admit=following.admit if following else None,
                 on_unsupported_value=following.skip if following else lambda _key: None,
-                on_foreign_indexes=on_foreign_indexes, tunables=self.tunables,
+                on_foreign_indexes=on_foreign_indexes, is_own=is_own, tunables=self.tunables,
             )  # fmt: skip
         if advice := _version_advice(redis_version(file), self.target[0]):
             self.advice["redis-version"] = advice

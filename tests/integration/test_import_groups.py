@@ -12,6 +12,7 @@ import redis
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import files
+from respkv.admin.transfer.target import copying
 from respkv.admin.transfer.target.copying import copy_file
 from respkv.admin.transfer.target.restorer import Restorer
 from respkv.admin.transfer.target.tally import Tally
@@ -188,3 +189,17 @@ def test_a_retry_does_not_return_to_a_refused_group(
 def test_a_key_that_has_expired_is_not_reported_as_copied(client: redis.Redis, copy: Copy) -> None:
     tally = copy([string(b"old", b"1", expire_ms=1000), string(b"new", b"1", expire_ms=LATER_MS)])
     assert (tally.describe_result(), client.keys()) == ("1 key copied, 1 expired key left out", [b"new"])
+
+
+def test_only_the_checksum_of_an_own_file_is_verified(
+    client: redis.Redis, copy: Copy, monkeypatch: pytest.MonkeyPatch, port: int, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(copying, "check", Mock(side_effect=AssertionError))
+    copy(is_own=True)
+    assert_complete(client)
+    client.flushall()
+    path = tmp_path / "dump.rdb"
+    path.write_bytes(path.read_bytes().replace(b"other", b"OTHER"))
+    with path.open("rb") as file, pytest.raises(files.FileError, match="checksum mismatch"):
+        copy_file(file, [Address(HOST, port)], Mock(), Unsupported(Mock(), skips=False), replaces=False, is_own=True)
+    assert client.dbsize() == 0
