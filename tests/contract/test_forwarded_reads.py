@@ -215,7 +215,9 @@ def test_a_slow_read_is_logged_with_its_client_on_the_clients_node(route):
         assert logged == {route.node: [("LRANGE app:l 0 0", address(wires[1]), "app-3-1")]}
 
 
-def test_a_slow_log_threshold_of_zero_logs_each_read_with_its_client(route):
+@pytest.mark.parametrize("role", ["follower", "leader", pytest.param("no-replica", marks=pytest.mark.slow)])
+def test_a_slow_log_threshold_of_zero_logs_each_read_with_its_client(role):
+    route = Route(NODES[role], together=True)
     with started(route, slowlog_slower_than_us=0) as clients:
         wires = [clients.connect(), clients.connect(user="app", database=1)]
         clients.call(wires, ["GET app:s", "LRANGE app:l 0 0"])
