@@ -126,7 +126,8 @@ def test_writes_keep_their_order_while_a_script_makes_the_target_busy(sources: S
             return b"errorstat_BUSY:" in target("INFO", "errorstats")
 
         wait_until(write_until_refused, "a BUSY reply", WAIT_S)
-        wait_until(lambda: write_until_refused() and b"cmd=dbsize" in target("CLIENT", "LIST"), "a retry", WAIT_S)
+        target("CONFIG", "RESETSTAT")  # the import sends DBSIZE whenever it connects
+        wait_until(lambda: write_until_refused() and b"dbsize" in target("INFO", "commandstats"), "a retry", WAIT_S)
         target("SCRIPT", "KILL")
     source("RPUSH", "list", "last")
     importer.finish()
