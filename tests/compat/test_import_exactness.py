@@ -120,6 +120,8 @@ def test_writes_keep_their_order_while_a_script_makes_the_target_busy(sources: S
     wait_until(lambda: target("EXISTS", "list"), "the first write", WAIT_S)
     with Connection(int(target.url.rpartition(":")[2])) as script:
         script.send_all([("EVAL", "while true do end", 0)])
+        # A write that is executed together with the script waits for it, and is not refused.
+        wait_until(lambda: b"cmd=eval" in target("CLIENT", "LIST"), "the script has arrived", WAIT_S)
 
         def write_until_refused() -> bool:
             source("RPUSH", "list", source("INCR", "count"))
