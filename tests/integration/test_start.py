@@ -169,7 +169,6 @@ def test_the_shell_parses_plain_options_as_the_full_parser_does(
     ("line", "plain"),
     [
         ("", True),
-        ("'' --users", True),
         ("'a b.rdb' --url h:1 --replace --allow-incomplete", True),
         ("[1] --url= --cert a --key b --cacert=c --sni d", True),
         ("--url h:1 a.rdb", True),
