@@ -17,6 +17,7 @@ from respkv.shard.pipeline.leading.ahead import EntriesInFlight
 from respkv.shard.pipeline.leading.execution import Execution, State
 from respkv.shard.pipeline.leading.leader import LeaderRole
 from respkv.shard.pipeline.leading.proposer import Proposer
+from respkv.shard.pipeline.leading.unlogged import _Condition
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.wait_queues import WaitQueues
 from tests.sim.mutations.planting import Replace, mutation, wrap
@@ -53,7 +54,7 @@ def _answer_at_once(proposer: Proposer, batches: list[Any]) -> None:
     proposal = proposer._inflight.proposals[proposer._group.log.last_index]
     proposal.batches = [batch for batch in proposal.batches if batch not in batches]
     proposer._inflight.unlogged += batches
-    proposer.unlogged._held.update(dict.fromkeys(batches, (None, 0)))
+    proposer.unlogged._held.update(dict.fromkeys(batches, _Condition(None, 0)))
 
 
 @mutation("a write that has run ahead is answered before the entries that it saw", kinds=("counter",), **_FAILOVERS)
