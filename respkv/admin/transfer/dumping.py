@@ -10,11 +10,12 @@ import msgspec
 
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.data_types import DATA_TYPES, VALUES
+from respkv.keyspace.collections.field_pages import plain_hash
 from respkv.keyspace.collections.shifting import shifted_ms
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb.stored import encode_collection, encode_key
 from respkv.keyspace.rdb.strings import encode_string
-from respkv.keyspace.rdb.values import STRING_CODE
+from respkv.keyspace.rdb.values import STRING_CODE, encode_value
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.keyspace.values import STRING
 from respkv.storage.delta import expiry_of
@@ -102,8 +103,11 @@ def _read_in_bulk(db: Db, bulk: BulkReader) -> Iterator[DumpedKey]:
                 code, encoded = STRING_CODE, encode_string(value)
             elif record_type in _PAGE_CLASSES:
                 records = [make_record((record_type, expire_ms, value)), *deltas.get(key, ())]
-                page = _PAGE_CLASSES[record_type].load(record_type, key, records)
-                code, encoded = encode_collection(VALUES[record_type](shard, key, page), ahead_ms)
+                if (fields := plain_hash(key, records)) is not None:
+                    code, encoded = encode_value(record_type, fields.items())
+                else:
+                    page = _PAGE_CLASSES[record_type].load(record_type, key, records)
+                    code, encoded = encode_collection(VALUES[record_type](shard, key, page), ahead_ms)
                 expire_ms = expiry_of(records[-1][1])
             else:
                 others.append(key)
