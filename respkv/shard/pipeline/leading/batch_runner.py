@@ -71,7 +71,7 @@ def _prepare_replies(replies: list[Any], sinks: list[Sink], check: Check) -> Non
 
 
 class BatchRunner:
-    """Executes the batches of one shard. `has_intact_copy` is that of `ShardHandle`."""
+    """Executes the batches of one shard. `has_intact_copy` is that of `Attachment`."""
 
     def __init__(
         self,
