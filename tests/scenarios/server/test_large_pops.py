@@ -22,6 +22,8 @@ POPS = {
     "GETDEL": (["SET k"], ["GETDEL k"]),
     "SET GET": (["SET k"], ["SET k new GET"]),
     "HGETDEL": (["HSET k job"], ["HGETDEL k FIELDS 1 job"]),
+    "GETEX in the past": (["SET k"], ["GETEX k PXAT 1"]),
+    "HGETEX with the expiry last": (["HSET k job"], ["HGETEX k FIELDS 1 job EX 0"]),
     "NOACK": (STREAM, ["XREADGROUP GROUP g c NOACK STREAMS k >"]),
     "transaction": (PUSH, ["MULTI", "LRANGE k 0 -1", "DEL k", "EXEC"]),
     "script": (PUSH, ["EVAL return(redis.call('LPOP',KEYS[1])) 1 k"]),

@@ -92,6 +92,9 @@ def test_a_pop_times_out_if_its_node_stays_cut_off(through):
     [
         *((each, True) for each in ("GETDEL k", "SPOP k", "GETSET k 0", "SET k 0 get", "HGETDEL k FIELDS 1 f")),
         ("XREADGROUP GROUP g c NOACK STREAMS k >", True),
+        ("XREADGROUP NOACK GROUP g c STREAMS k >", True),
+        *((each, True) for each in ("GETEX k pxat 1", "HGETEX k EX 0 FIELDS 1 f", "HGETEX k FIELDS 1 f EXAT 1")),
+        *((each, False) for each in ("GETEX k EX 10", "GETEX", "HGETEX k PERSIST FIELDS 1 0", "XREADGROUP NOACK")),
         ("LTRIM read 1 -1", True),
         *((each, False) for each in ("SET k GET", "INCR k", "DEL k", "LMOVE k l LEFT LEFT", "EVAL_RO s 0", "GET read")),
         ("XREADGROUP GROUP g c STREAMS k >", False),

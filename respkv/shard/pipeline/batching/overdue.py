@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from respkv.commands.core.table import COMMANDS, find, spec_keys
+from respkv.commands.pops import is_pop
 from respkv.replies import errors
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
@@ -23,7 +24,6 @@ POP_TIMEOUTS: Final = 15
 """A pop waits this many times the cluster timeout for its outcome. Its node then counts as cut off."""
 OVERDUE_S_MAX: Final = 3600.0
 """How long the outcome of an overdue batch is awaited for a caller with `on_overdue`."""
-_MOVES: Final = frozenset(("rename", "renamenx", "smove", "lmove", "blmove", "rpoplpush", "brpoplpush"))
 
 
 def time_out(batch: ClientBatch, timeout_s: float, on_unknown: Callable[[ClientBatch], None]) -> bool:
@@ -85,14 +85,4 @@ def may_pop(args: list[bytes], read_keys: set[bytes]) -> bool:
     if can_read(args):
         read_keys.update(keys_of(args))
         return False
-    return runs_scripts(words) or _is_pop(words) or not read_keys.isdisjoint(keys_of(args))
-
-
-def _is_pop(words: list[bytes]) -> bool:
-    spec = COMMANDS[words[0]]
-    if spec.name == "set":
-        return b"GET" in map(bytes.upper, words[3:])
-    if spec.name == "xreadgroup":
-        return b"NOACK" in map(bytes.upper, words[4:])
-    removes = any("access" in each.access and "delete" in each.access for each in spec.key_specs)
-    return spec.name == "getset" or (removes and spec.name not in _MOVES)
+    return runs_scripts(words) or is_pop(words) or not read_keys.isdisjoint(keys_of(args))

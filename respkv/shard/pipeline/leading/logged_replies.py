@@ -27,7 +27,7 @@ from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 
 from respkv.commands.core.table import COMMANDS, resolve, spec_keys
-from respkv.commands.streams.streams import reading_of
+from respkv.commands.pops import keeps_returned_data
 from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import prefix_of
 from respkv.peers import codec
@@ -50,7 +50,6 @@ SHORT_REPLY_BYTES: Final = 1 << 10
 BATCH_FACTOR: Final = 4
 """A batch has room for this many times `entry_replies_bytes_max`. One that can be cut ends long before that."""
 _STORE_OPTIONALLY: Final = frozenset((b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER"))
-_MOVES: Final = frozenset((b"LMOVE", b"BLMOVE", b"RPOPLPUSH", b"BRPOPLPUSH", b"XCLAIM", b"XAUTOCLAIM"))
 
 _Keys = set[bytes | None]  # None stands for any key
 
@@ -156,7 +155,7 @@ class _Judge(NamedTuple):
             return reply
         is_read, keys = _access_of(args, self.scripts_write)
         if type(reply) is not RespError and (size := size_of(reply)) > SHORT_REPLY_BYTES:
-            is_pop = not ((is_read or _keeps_data(words)) and _is_unchanged(keys, written_with))
+            is_pop = not ((is_read or keeps_returned_data(words)) and _is_unchanged(keys, written_with))
             if not is_pop and (size > self.kept_bytes_max or (is_read and _is_unchanged(keys, self.written_later))):
                 reply = OMITTED_REPLY
         if not is_read:
@@ -193,15 +192,6 @@ def _access_of(args: list[bytes], scripts_write: bool) -> tuple[bool, _Keys]:
         is_read = spec.is_readonly or (not scripts_write and runs_scripts(words))
     prefix = prefix_of(database)
     return is_read, {prefix + key for key in keys} if names_all_keys(spec, words) else {None}
-
-
-def _keeps_data(words: list[bytes]) -> bool:
-    """Whether a write that has succeeded leaves what it has returned where its client can read it again."""
-    if words[0] == b"XREADGROUP":
-        return not reading_of(words).acknowledges
-    if words[0] in (b"GETEX", b"HGETEX"):  # an expiry in the past removes the value
-        return words[2].upper() not in (b"EXAT", b"PXAT") and words[3:4] != [b"0"]
-    return words[0] in _MOVES
 
 
 def _is_unchanged(keys: _Keys, written_later: _Keys) -> bool:
