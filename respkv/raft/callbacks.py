@@ -20,7 +20,7 @@ class GroupCallbacks(Protocol):
 
     @property
     def wake(self) -> Callable[[], None]:
-        """Requests a call of `Group.pump` in this event loop iteration."""
+        """Asks the owner to commit, apply and feed entries (see `Group`) in this event loop iteration."""
 
     def may_apply(self, index: int) -> bool:
         """Returns whether the committed entry `index` can be applied now. If not, it requests a later pump itself."""

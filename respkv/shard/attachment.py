@@ -170,7 +170,7 @@ class Attachment:
             return
         if group.leader:
             group.elections.extend_election_timeout(seconds)
-        elif (leader := group.core.leader_id) is not None:
+        elif (leader := group.leader_id) is not None:
             self._send(leader, ExtendTimeout(EXTEND_TIMEOUT, self._shard, group.term, seconds))
 
     def installed(self) -> None:

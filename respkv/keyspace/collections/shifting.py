@@ -36,6 +36,11 @@ def shifted_row(row: Row, shift_ms: int) -> Row:
     change_ms = shifted_ms(at_ms, shift_ms) - at_ms
     if value and record_type & ~TREE_FLAG == HASH:
         content = _decode(value)
-        convert = shifted_root if record_type & TREE_FLAG else shifted_node if is_node(content) else shifted_fields
+        if record_type & TREE_FLAG:
+            convert = shifted_root
+        elif is_node(content):
+            convert = shifted_node
+        else:
+            convert = shifted_fields
         value = encode(convert(content, partial(shifted_ms, shift_ms=shift_ms), is_delta=is_delta))
     return key, record_type, field - change_ms if is_delta else field + change_ms, value

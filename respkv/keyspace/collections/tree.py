@@ -245,8 +245,8 @@ def is_node(content: Any) -> bool:
 
 def shifted_node(content: list[Any], shift: Shift, *, is_delta: bool) -> list[Any]:
     """The decoded image or delta of a node, with `shift` applied to its children's expiries."""
-    if is_delta:
-        return [[*rest, shift(due) if len(rest) == 2 else list(map(shift, due))] for *rest, due in content]
+    if is_delta:  # an operation ends with the expiry of one child, or with those of the new children
+        return [[*rest, list(map(shift, due)) if isinstance(due, list) else shift(due)] for *rest, due in content]
     *rest, child_due_ms = content
     return [*rest, list(map(shift, child_due_ms))]
 

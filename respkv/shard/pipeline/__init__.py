@@ -8,4 +8,7 @@ and imports only those below it:
 - `leading` executes and proposes them there, and `jobs` submits the node's own requests.
 - `reading`, `blocking` and `holding` keep what must wait: reads, blocked clients and costly work.
 - `batching` collects writes, and has the states that a batch passes through.
+
+Beside the folders, `applier` applies committed entries, `traffic` counts commands, and `hooks` has the server's
+callbacks. Every folder may use `callers` and `leader_hint`.
 """

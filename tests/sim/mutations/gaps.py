@@ -39,7 +39,7 @@ def planned_change_disconnects(replace: Replace) -> None:
 
 @mutation("a transfer does not wait for the leader's messages and events")
 def transfer_does_not_wait(replace: Replace) -> None:
-    replace(LeaderTransfers, "may_hand_over", lambda _self: True)
+    replace(LeaderTransfers, "may_transfer", lambda _self: True)
 
 
 @mutation("an election without a transfer disconnects no subscriber")

@@ -190,7 +190,10 @@ class WorldNode:
         self.iterate()
 
     def iterate(self) -> None:
-        self.group.pump()
+        if self.group.leader:
+            self.group.move_commit()
+        self.group.apply_committed()
+        self.group.feed()
         self.flush()
 
     def flush(self) -> None:

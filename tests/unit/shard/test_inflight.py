@@ -59,7 +59,7 @@ class Node:
             "query": lambda: inflight.begin_query(inflight.forwards[1]),
             "term": lambda: inflight.resolve_older(TERM + 1),
             "transfer": lambda: self.leadership.was_transferred.configure_mock(return_value=True),
-            "deadline": lambda: inflight.fail_overdue(DEADLINE),
+            "deadline": lambda: inflight.check_deadlines(DEADLINE),
             "gave-up": lambda: inflight.leader_gave_up(inflight.forwards[1]),
         }
         for event in events.split():
@@ -194,8 +194,8 @@ def test_a_batch_that_outlasts_several_leaders_eventually_fails():
     for lost in range(1, LEADERS_MAX + 1):
         inflight.forwarded(lost, "a", lost, 10)
         inflight.resolve_older(lost + 1)
-        inflight.fail_overdue(lost - 0.5)
+        inflight.check_deadlines(lost - 0.5)
         inflight.postpone(lost + 1.0)
         assert (len(inflight.queue), client.replies) == (1, [])
-    inflight.fail_overdue(LEADERS_MAX + 0.5)
+    inflight.check_deadlines(LEADERS_MAX + 0.5)
     assert (inflight.queue, client.replies) == ([], [errors.cluster_down()])

@@ -21,8 +21,8 @@ from respkv.shard.state.restriction import Restriction
 __all__ = ["Admission", "Level", "Resource", "Restriction", "growth_of_runs", "reduce", "strictest"]
 
 Resource = Literal["disk", "files", "memory", "reads", "shard"]
-"""What can cause writes to be refused. "files" means that the data files use too many file descriptors, and "shard"
-that a long script keeps the shard busy (BUSY).
+"""What can cause writes to be refused. "files" means that the data files use too many file descriptors, "reads" that
+the disk does not answer reads, and "shard" that a long script keeps the shard busy (BUSY).
 """
 
 Level = Literal["node", "leader", "majority"]

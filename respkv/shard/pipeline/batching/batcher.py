@@ -256,7 +256,7 @@ class Batcher:
         """Whether the open batch holds anything other than plain SETs."""
         return bool(self._sinks)
 
-    def is_overdue(self, now: float) -> bool:
+    def is_past_deadline(self, now: float) -> bool:
         """Whether the open batch has waited for the whole timeout."""
         return bool(self.callers) and self._since + self.timeout_s <= now
 

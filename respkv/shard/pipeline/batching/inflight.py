@@ -627,7 +627,7 @@ class InFlightBatches:
             if batch.leaders_lost < LEADERS_MAX and not batch.is_fetching:
                 batch.deadline = max(batch.deadline, until)
 
-    def fail_overdue(self, now: float, not_applied: Callable[[], RespError] = errors.cluster_down) -> None:
+    def check_deadlines(self, now: float, not_applied: Callable[[], RespError] = errors.cluster_down) -> None:
         """Fails the batches whose deadline has passed. Those that were never sent or proposed get `not_applied()`."""
         if not (self.queue or self.forwards or self.proposals):
             return

@@ -98,7 +98,7 @@ class BatchRunner:
     def run(
         self, machine: Machine, now_ms: int, batches: list[ClientBatch], in_flight: Sequence[Changes]
     ) -> Result | None:
-        """Executes `batches` at the Unix time `now_ms`, ahead of `in_flight`, and stores the replies in each batch.
+        """Executes `batches` at the shard time `now_ms`, ahead of `in_flight`, and stores the replies in each batch.
 
         If a command is aborted or hits corruption, requeues the batches and returns None.
         """

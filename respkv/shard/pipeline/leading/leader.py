@@ -46,7 +46,7 @@ from respkv.storage.batch import Columns
 from respkv.storage.errors import Damaged
 
 ENTRY_BYTES_MAX = 16 << 20  # an entry takes no further batch beyond this size; a single batch may exceed it
-HELD_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting for more writes
+DELAYED_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting for more writes
 _TURN_S = attrgetter("turn_s")
 
 
@@ -137,7 +137,7 @@ class LeaderRole:
                 self._wake()
                 return True
         may_wait = self._pace.holds and batcher.callers and not (inflight.proposals or reads or self._is_in_round)
-        if may_wait and not self.proposer.unlogged and self._holds_batch():
+        if may_wait and not self.proposer.unlogged and self._delays_batch():
             return True  # there is nothing else to do
         self._complete_committed()
         if reads.waiting:
@@ -282,7 +282,7 @@ class LeaderRole:
         group, proposals = self._group, self._inflight.proposals
         in_flight = sum(index > self._acknowledged for index in proposals) if proposals else 0
         has_capacity = not group.appending and self._inflight.has_capacity(group.term, in_flight, self._batcher.size)
-        if not has_capacity or self._holds_batch():
+        if not has_capacity or self._delays_batch():
             return False
         if not (self._has_commands or self._reads):
             return self._knows_slot_epoch
@@ -312,9 +312,9 @@ class LeaderRole:
             return True
         return not (self._batcher.is_cold or self._is_in_round) and self.execution.in_flight.allow_execution
 
-    def _holds_batch(self) -> bool:
-        """Whether the open batch is held back to collect more writes. If so, schedules another loop iteration."""
-        if not self._pace.holds or self._inflight.queue or self._batcher.size >= HELD_BYTES_MAX:
+    def _delays_batch(self) -> bool:
+        """Whether the open batch waits to collect more writes. If so, schedules another loop iteration."""
+        if not self._pace.holds or self._inflight.queue or self._batcher.size >= DELAYED_BYTES_MAX:
             return False
         self._wake()
         return True
@@ -340,11 +340,11 @@ class LeaderRole:
         if is_cold or self._reads.waiting:
             inflight.queue, cold = self._cold_batches.split()
             self._cold_batches.report(cold)
-        inflight.queue, held, outdated = self._epochs.screen(inflight.queue)
+        inflight.queue, later, outdated = self._epochs.screen(inflight.queue)
         if len(inflight.queue) > 1 and any(map(_TURN_S, inflight.queue)):
-            held[:0] = self._alternate()
+            later[:0] = self._alternate()
         batches = inflight.take(size_max) if inflight.queue else []
-        inflight.queue += held + cold
+        inflight.queue += later + cold
         for batch in outdated:
             inflight.fail_outdated(batch)
         if outdated:  # a cross-shard round may be waiting for these batches

@@ -38,7 +38,7 @@ class Confirmations:
         if waiting and waiting[-1][0] >= group.confirmation.asked:
             group.confirm()
 
-    def fail_overdue(self, now: float) -> None:
+    def check_deadlines(self, now: float) -> None:
         while self.waiting and self.waiting[0][1] <= now:
             self.waiting.popleft()[2](False)
 

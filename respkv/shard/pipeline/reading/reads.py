@@ -674,7 +674,7 @@ class Reads:
 
     def tick(self, now: float, error: Callable[[], RespError] = errors.cluster_down) -> None:
         """Fails overdue reads with `error()`, and requeues forwarded ones if the leader has changed."""
-        self.confirmations.fail_overdue(now)
+        self.confirmations.check_deadlines(now)
         leader, late = self._leadership.leader(), [read for read in self._forwarded() if read.deadline <= now]
         for asked in list(self.asked.values()):
             asked.reads[:] = [None if read is None or read.deadline <= now else read for read in asked.reads]
