@@ -151,7 +151,8 @@ class UsersInForce:
 
     @property
     def edit_state(self) -> State:
-        return State(self.configured.parts, self._edits.pending, self._edits.since)
+        """While an option is overridden, the next start counts as a first one, and so reports that again."""
+        return State(self.configured.parts, self._edits.pending, None if self._overridden else self._edits.since)
 
     def begin_edits(self, state: State) -> None:
         """Enforces the edits that this start has found."""

@@ -112,6 +112,18 @@ def test_a_first_start_changes_no_user_and_reports_the_difference() -> None:
         assert b"overridden_credentials:\r\n" in admin(sim, "b", "INFO respkv")
 
 
+def test_a_difference_is_reported_after_each_restart_until_the_configuration_is_edited() -> None:
+    with with_record(user=OLD) as sim:
+        restart(sim, "a", user=NEW)
+        joined = sim.join(user=OLD)
+        sim.run(3)
+        restart(sim, joined, user=OLD)
+        assert b"overridden_credentials:user\r\n" in admin(sim, joined, "INFO respkv")
+        restart(sim, joined, user=NEW)
+        assert b"overridden_credentials:\r\n" in admin(sim, joined, "INFO respkv")
+        assert valid(sim, joined) == ["app new"]
+
+
 def test_edits_create_no_record_and_the_digest_file_reveals_no_password() -> None:
     with Sim(nodes=1, user=OLD, requirepass="first") as sim:
         restart(sim, "a", user=NEW, requirepass="second")
