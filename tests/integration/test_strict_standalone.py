@@ -133,3 +133,10 @@ def test_a_node_with_a_shared_port_joins_and_leaves(cluster: TestCluster) -> Non
         client.call("CLUSTER", "SLOTS")
     assert own_address(gather(shared)[0], shared).port == node.port
     cluster.change("node", "remove", "n3")
+
+
+def test_an_import_with_the_rules_in_the_manual_finds_all_nodes(cluster: TestCluster, first: Address) -> None:
+    rules = (ROOT / "docs/reference/transfer.md").read_text().split("## At the target")[1].split("```")[1].split()[1:]
+    cluster["n1"].call("ACL", "SETUSER", "importer", "on", ">secret", *rules)
+    restricted = Address(first.host, first.port, "secret", "importer")
+    wait_until(lambda: [each.port for each in nodes_of(restricted)] == cluster.ports, "it can use both nodes")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import cycle
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
@@ -18,6 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 import hiredis
 import msgspec
 
+from respkv.admin.addresses import standalone_addresses
 from respkv.admin.client import Address, ClientError, Outcome, error_code, is_transient, outcome_of
 from respkv.admin.overview import gather, own_address, query_node
 from respkv.admin.transfer.pipeline import Pipeline, checked
@@ -94,15 +95,14 @@ def nodes_of(address: Address) -> list[Address]:
         pass
     found = [address]
     for node in gather(address)[1:]:
-        if node.error or (reached := own_address(node, address)).relay_to:
+        if node.error or node.membership is None or (reached := own_address(node, address)).relay_to:
             continue
-        with suppress(ClientError):
-            with Pipeline(reached) as other:
-                _, port = other.call("CONFIG", "GET", "tls-port" if address.tls else "port")
-            standalone = replace(reached, port=int(port))
-            # Behind a port mapping, that port may be closed, or belong to another server.
-            if standalone == reached or query_node(standalone).info.get("run_id") == node.info.get("run_id"):
-                found.append(standalone)
+        if (listed := standalone_addresses(node.membership, reached, "").get(node.node)) is None:
+            continue
+        standalone = replace(reached, port=listed.port)
+        # Behind a port mapping, that port may be closed, or belong to another server.
+        if standalone == reached or query_node(standalone).info.get("run_id") == node.info.get("run_id"):
+            found.append(standalone)
     return found
 
 
