@@ -77,6 +77,11 @@ def test_calendar_functions_agree_with_datetime(load: str) -> None:
         assert [int(row["v"]) for row in rows] == sorted(set(map(function, dates))), name
 
 
+def test_a_time_before_1970_has_no_date_also_among_valid_ones() -> None:
+    shards = Shards("t NUMERIC", {b"before": {b"t": b"-1"}, b"after": {b"t": b"1"}})
+    assert {row["v"] for row in rows_of(shards("* APPLY year(@t) AS v GROUPBY 1 @v"))} == {None, "1970"}
+
+
 @pytest.mark.parametrize(
     ("expression", "expected"),
     [
