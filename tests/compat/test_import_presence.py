@@ -144,3 +144,13 @@ def test_a_snapshot_taken_while_a_slot_arrives(sources: Sources, target: Connect
     target("FLUSHALL")
     assert "of another master's slots left out" in sources.importer(str(file), target.url).ended()
     assert target("KEYS", "*") == [b"a"]
+
+
+def test_an_import_ends_by_itself_once_a_slot_has_gone_to_a_new_master(sources: Sources, target: Connection) -> None:
+    (old,) = masters = sources.cluster(1)
+    importer = sources.importer(old.url, target.url).following()
+    with importer.paused():
+        new = sources.join(masters)
+        begin_migration(SLOT, old, new)
+        end_migration(SLOT, old, new, masters)
+    assert f"{new.url} became a master" in importer.ended(1)

@@ -137,6 +137,19 @@ def test_clients_that_update_one_key_and_close_at_once_share_commits(node, end):
         assert sim.call(node, "LRANGE key 0 -1") == [b"%d" % number for number in range(200)]
 
 
+def test_a_write_waits_for_a_renamed_one_in_the_backlog():
+    with Sim(rename_command=("FLUSHDB WIPE",)) as sim:
+        commits = sim.hold(ACK)
+        sim.send("c", "INCR counter", "UNSUBSCRIBE", "WIPE").socket.shutdown(0)
+        sim.run(0.05)
+        second = sim.send("c", "SET key new")
+        sim.run(0.05)
+        commits.release()
+        assert second.outcome() == b"OK"
+        sim.run(0.2)
+        assert sim.call("a", "GET key") == b"new"
+
+
 def test_a_renamed_blocking_command_leaves_no_departure():
     with Sim(cluster_timeout_ms=500, rename_command=("BLPOP TAKE",)) as sim:
         worker = sim.send("a", "TAKE jobs 0")

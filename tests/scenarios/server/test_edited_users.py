@@ -310,6 +310,16 @@ def test_a_first_change_that_waits_for_the_other_nodes_is_compared_with_them() -
         assert "discard" in str(replies[0])
 
 
+def test_a_first_change_waits_for_the_users_of_a_slow_node() -> None:
+    with Sim(nodes=3, user=NEW) as sim:
+        slow = sim.hold(sources="b", targets="c")
+        restart(sim, "c")
+        client = sim.send("c", "AUTH admin admin", "ACL SETUSER bob")
+        sim.run(0.2)
+        slow.release()
+        assert client.replies(2) == [b"OK", b"OK"]
+
+
 def test_a_node_that_is_down_or_lacks_users_does_not_block_the_first_change() -> None:
     with Sim(nodes=3, user=NEW) as sim:
         restart(sim, "c", user=())

@@ -11,6 +11,7 @@ from respkv.constants.tunables import Tunables
 from respkv.peers.messages import Greeting
 from respkv.raft.messages import ACK
 from respkv.server.dispatch.batched.merger import Merger
+from respkv.server.dispatch.cross_shard.merged import MergedPipeline
 from tests.sim.cluster import Sim
 from tests.sim.executions import slow_scripts
 from tests.sim.mutations import finds
@@ -349,3 +350,10 @@ def test_the_reads_that_remain_of_a_pipeline_see_its_committed_writes():
         write = ["EVAL", "return redis.call('INCR', KEYS[1])", 1, key]
         for value in (b"10", b"20", b"30"):
             assert client.pipeline(write, ["SET", key, value], f"GET {key}", f"GET {key}")[2:] == [value] * 2
+
+
+def test_a_bug_in_a_merged_pipeline_gives_each_of_its_commands_an_error():
+    with Sim(shards=3) as sim, patch.object(MergedPipeline, "_submit", side_effect=KeyError):
+        sim.expects_internal_errors = True
+        client = sim.send("a", *(f"INCR {key}" for key in keys_on(sim, [0, 1, 2, 0, 1, 2])))
+        assert client.outcomes()[-2:] == ["ERR", "ERR"]

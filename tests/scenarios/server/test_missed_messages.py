@@ -232,6 +232,13 @@ def test_a_node_without_a_majority_acknowledges_no_message():
         assert sim.send("b", "SET key 1", "PUBLISH news 3").outcomes() == ["CLUSTERDOWN"] * 2
 
 
+def test_two_of_five_replicas_acknowledge_no_message():
+    with Sim(nodes=5, replicas=5) as sim:
+        for name in "cde":
+            sim.kill(name)
+        assert sim.send("b", "PUBLISH news 1").outcome() in ("TIMEOUT", "CLUSTERDOWN")
+
+
 def test_publish_waits_for_a_majority_that_is_only_slow():
     with Sim() as sim:
         subscriber, links = subscribe(sim, "c"), sim.hold(sources="b")
@@ -396,6 +403,20 @@ def test_a_node_that_dies_between_a_commit_and_its_message_disconnects_the_subsc
         sim.run_until(lambda: sim.call("a", "GET key"))
         sim.kill("c")
         assert all(is_disconnected(sim, each) for each in subscribers)
+
+
+def test_a_new_link_tells_that_a_message_is_owed():
+    with Sim() as sim:
+        sim.hold(sources="a", targets="c")
+        sim.send("c", *JOIN)
+        sim.run_until(lambda: sim.call("a", "GET key"))
+        sim.disconnect("b", "c")
+        sim.run(0.2)
+        subscriber = subscribe(sim, "b")
+        sim.reconnect("b", "c")
+        assert not is_disconnected(sim, subscriber)
+        sim.kill("c")
+        assert is_disconnected(sim, subscriber)
 
 
 def test_a_node_that_dies_after_that_message_disconnects_nobody():

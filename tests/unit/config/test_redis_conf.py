@@ -37,6 +37,11 @@ def test_quoting_units_and_letter_case() -> None:
     assert (config.bind, config.log_level) == ("127.0.0.1 -::1", "warning")
 
 
+def test_maxmemory_gets_a_warning_only_if_it_does_not_count_values() -> None:
+    assert "does not count values" in warnings(loaded("maxmemory 1gb\n"))
+    assert "does not count values" not in warnings(loaded("maxmemory 1gb\nmaxmemory-policy allkeys-lru\n"))
+
+
 def test_toml_is_recognized_by_its_content() -> None:
     assert loaded("# comment\nport = 7000\n").port == 7000
 
