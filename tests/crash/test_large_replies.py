@@ -59,7 +59,7 @@ def test_an_oversized_reply_to_one_command_is_an_error(wire: Wire) -> None:
         "SRANDMEMBER {t}set -1000000",
         "HMGET {t}hash" + " f" * 10_000,
         "HGETEX {t}hash EX 100 FIELDS 10000" + " f" * 10_000,
-        "COMMAND INFO" + " xinfo" * 200_000,
+        "COMMAND INFO" + " xinfo" * 600_000,
     ):
         assert str(wire(command)).startswith(TOO_LARGE), command[:30]
     assert wire("HTTL {t}hash FIELDS 1 f") == [-1]

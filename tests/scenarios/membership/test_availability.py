@@ -61,7 +61,7 @@ def test_writes_do_not_wait_for_a_healthy_non_voter_that_lags():
             sim.slow_disk("c", 0.2)
             for _ in range(1200):
                 sim.act("b", partial(leader.propose, NO_OP))
-            sim.act("b", leader.pump)
+            sim.act("b", leader.feed)
             write(sim, "b")
         sim.run(0.25)
         write(sim, "b", 0.1)
