@@ -138,6 +138,11 @@ class BitcaskMaintenance:
         for file in () if self._closed else self._cask.files:
             file.corrupt = file.corrupt or file.path == corruption.file
 
+    def examine_again(self, file: DataFile) -> None:
+        """Restarts the repair of `file`. A lost key can delay that for long, while further records become corrupt."""
+        if self._repairs.get(file) is not None:
+            del self._repairs[file]
+
     def _work(self) -> Steps:
         cask = self._cask
         if cask.repairs_files:

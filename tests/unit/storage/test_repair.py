@@ -91,6 +91,27 @@ def test_any_byte_is_repaired(tmp_path, position):
     assert costs == {0, 1}
 
 
+def test_a_scrub_finds_further_corruption_in_a_file_that_has_a_lost_key(tmp_path):
+    found, keys = [], (b"first", b"second")
+    cask = opened(tmp_path, found.append)
+    batch = cask.batch()
+    for key in keys:
+        batch.put(key, b"v" * 70)
+    cask.commit(batch, 1, 1, 1)
+    cask.flush()
+    path = cask.files[0].path
+    for key in keys:
+        with path.open("r+b") as file:
+            file.seek(file.read().index(key + b"v") + 20)
+            file.write(b"x")
+        with suppress(Damaged):
+            for task in filter(None, cask.verify()):
+                task()
+        keep_up(cask)
+        assert key in {corruption.key for corruption in found}
+    abandon(cask)
+
+
 def test_a_corrupt_key_log_costs_nothing(tmp_path):
     state, _ = write_files(tmp_path / "original")
     key_log = max((tmp_path / "original").glob("*.keys.hint"))
