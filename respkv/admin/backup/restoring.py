@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -77,18 +78,24 @@ class Contents:
 
 
 class _Part(NamedTuple):
-    """Some `databases` of a shard, whose `engine` has reached `time_us`, and whose time is `ahead_ms` ahead."""
+    """Some `databases` of a shard, whose `engine` has reached `time_us`, and whose time is `ahead_ms` ahead.
+
+    If a key can be in several parts of the shard, they share `written`: by database, the keys that the file has.
+    """
 
     engine: Engine
     ahead_ms: int
     databases: Collection[int]
     time_us: int
+    written: defaultdict[int, set[bytes]] | None = None
 
 
 class Restore:
     """Restores the `scope` of `point`. The objects that it finds to be bad are added to `catalog`.
 
-    With a `burst`, which begins at `point`, it restores only the keys and search indexes that those flushes deleted.
+    With a `burst`, which begins at `point`, it restores only the keys and search indexes that those flushes deleted,
+    each as the first flush that deleted it found it.
+
     Keys that had expired at the point are left out, and so are those that have expired by `now_ms`.
     """
 
@@ -117,19 +124,21 @@ class Restore:
             self._done += amount
             on_progress(int(self._done), 2 * self._total)  # writing the keys counts as much as the replay
 
-        writer, lacks_indexes = None, self._scope.with_indexes
+        writer, may_lack_indexes = None, self._scope.with_indexes
         with blaming_base_copy(), closing(self._parts(advance)) as parts:
-            for engine, ahead_ms, databases, time_us in parts:
+            for engine, ahead_ms, databases, time_us, written in parts:
                 db = Db(engine)
                 db.ahead_ms = ahead_ms
                 writer = writer or self._begin(output, db)
                 if not databases:
                     continue
-                if lacks_indexes and 0 in databases:
-                    self._contents.declarations, lacks_indexes = declarations_of(db), False
-                    writer.add_declarations(self._contents.declarations)
+                if may_lack_indexes and 0 in databases:
+                    self._declare(writer, db)
+                    may_lack_indexes = self._burst is not None  # a later flush may find new ones
                 share = self._total / len(self._point.period.base_for(self._point.time_us).contents.shards)
                 keys = self._keys(db, databases, max(time_us // 1000, engine.clock_ms - ahead_ms))
+                if written is not None:
+                    keys = _without_repeats(keys, written)
                 self._contents.key_count += write_keys(
                     writer, db, keys, self._warn, advance, share / max(1, len(engine))
                 )
@@ -147,8 +156,10 @@ class Restore:
             for shard, engine in replay.shards():
                 ahead_ms, burst = replay.ahead_ms(shard, engine), self._burst
                 yield _Part(engine, ahead_ms, () if burst else self._scope.databases, self._point.time_us)
-                for flushed in replay_burst(self._catalog, burst, shard, engine, replay.states) if burst else ():
-                    yield _Part(engine, ahead_ms, *flushed)
+                if burst:
+                    written = defaultdict[int, set[bytes]](set) if burst.flush_count > 1 else None
+                    for databases, time_us in replay_burst(self._catalog, burst, shard, engine, replay.states):
+                        yield _Part(engine, ahead_ms, databases, time_us, written)
 
     def _begin(self, output: Output, first_shard: Db) -> Writer:
         if self._scope.with_users:
@@ -158,6 +169,13 @@ class Restore:
             writer.add_libraries(payload := dump_stored_libraries(first_shard))
             self._contents.libraries = libraries_in(payload)
         return writer
+
+    def _declare(self, writer: Writer, db: Db) -> None:
+        """Writes the search indexes and aliases whose names no earlier part had."""
+        known = {command[:2] for command in self._contents.declarations}
+        added = [command for command in declarations_of(db) if command[:2] not in known]
+        self._contents.declarations += added
+        writer.add_declarations(added)
 
     def _keys(self, db: Db, databases: Collection[int], point_ms: int) -> Iterator[DumpedKey]:
         matches = key_matcher(self._scope.pattern) if self._scope.pattern else None
@@ -173,6 +191,13 @@ class Restore:
                 yield key
             elif expire_ms > point_ms:
                 self._contents.expired_count += 1
+
+
+def _without_repeats(keys: Iterator[DumpedKey], written: defaultdict[int, set[bytes]]) -> Iterator[DumpedKey]:
+    for key in keys:
+        if key.name not in (names := written[key.database]):
+            names.add(key.name)
+            yield key
 
 
 def _last_field_expiry_ms(db: Db, name: bytes) -> int:

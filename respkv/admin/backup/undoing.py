@@ -1,4 +1,4 @@
-"""Finds what a burst of flushes has deleted: the contents of each database of each shard just before its first flush.
+"""Finds what a burst of flushes has deleted: the contents of each database of each shard before each flush of it.
 
 One time for the whole burst would lose the writes to a database or shard whose flush came later.
 """
@@ -23,15 +23,13 @@ def replay_burst(
 ) -> Iterator[tuple[frozenset[int], int]]:
     """Continues a replay of `burst.point`, which has left `states` and the `engine` of `shard`.
 
-    Pauses before the first flush of each database, and yields the databases and the time of that flush. Raises
-    `ArchiveError`, `DestinationError`, StorageError and OSError.
+    Pauses before each flush, and yields its databases and its time. Raises `ArchiveError`, `DestinationError`,
+    StorageError and OSError.
     """
-    remaining = burst.databases
+    selected = burst.databases
     for time_us, writes in _writes_of(catalog, burst, shard, states):
-        if writes.cleared and (flushed := remaining.intersection(flushed_databases(writes.columns) or remaining)):
+        if writes.cleared and (flushed := selected.intersection(flushed_databases(writes.columns) or selected)):
             yield flushed, time_us
-            if not (remaining := remaining - flushed):
-                return
         engine.append(engine.applied + 1, engine.applied_term, engine.clock_ms, writes.columns)
 
 

@@ -55,7 +55,7 @@ class Site:
 def describe(item: files.Item) -> str:
     if isinstance(item, files.Key):
         return f"{item.position.database} {item.name.decode()} {rdb.load(item.payload, 100).content.decode()}"
-    return "index" if isinstance(item, files.Declaration) else "library"
+    return item.command[1].decode() if isinstance(item, files.Declaration) else "library"
 
 
 def keys(value: str, *databases: int, tags: tuple[str, ...] = TAGS) -> set[str]:
@@ -85,6 +85,24 @@ def test_each_database_of_a_burst_has_the_writes_up_to_its_own_first_flush(site)
     site.databases[1].flushdb()
     assert site.undo() == site.undo(flush=0) == keys("old", 1) | keys("new", 0) | {"index"}
     assert site.undo("--database", "1") == keys("old", 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flush", ["FLUSHDB", "FLUSHALL"])
+def test_keys_and_indexes_that_were_created_between_two_flushes_are_restored(site, flush):
+    client, created = site.databases[0], tuple(f"{tag}:created" for tag in TAGS)
+    client.execute_command(flush)
+    site.write(0, "new")
+    client.mset(dict.fromkeys(created, "new"))
+    client.execute_command("FT.CREATE index SCHEMA other TAG")
+    client.execute_command("FT.CREATE second SCHEMA tag TAG")
+    client.execute_command(flush)
+    client.mset(dict.fromkeys(created, "newer"))
+    client.execute_command(flush)
+    client.set("later", "kept")
+    expected = keys("old", 0) | keys("new", 0, tags=created) | {"index", "second"}
+    assert site.undo("--database", "0", "--functions") == expected | {"library"}
+    assert site.undo() == expected | (keys("old", 1, 2) if flush == "FLUSHALL" else set())
 
 
 @pytest.mark.slow
