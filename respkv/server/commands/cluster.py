@@ -229,7 +229,7 @@ def cluster_count_failure_reports(call: Call, router: SlotRouter) -> Reply:
 @_cluster(
     "CLUSTER|INFO", arity=2, since="3.0.0", summary="Summarize the state of the cluster", tips="nondeterministic_output"
 )
-def cluster_info(call: Call, router: SlotRouter, peers: Peers) -> Reply:
+def cluster_info(call: Call, router: SlotRouter, view: ViewRouter, peers: Peers) -> Reply:
     topology = router.topology
     led, counts = router.masters(), peers.counts
     with_leader = [shard for shard in topology.owning_shards if router.reachable_leader(shard) is not None]
@@ -243,7 +243,7 @@ def cluster_info(call: Call, router: SlotRouter, peers: Peers) -> Reply:
         "cluster_known_nodes": len(topology.nodes),
         "cluster_size": len(led),
         "cluster_current_epoch": topology.epoch,
-        "cluster_my_epoch": topology.epoch,
+        "cluster_my_epoch": view.own_epoch(),
         **_messages("sent", counts.sent, counts.sent_pings),
         **_messages("received", counts.received, counts.received_pings),
         "total_cluster_links_buffer_limit_exceeded": 0,

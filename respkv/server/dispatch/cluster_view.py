@@ -72,6 +72,8 @@ class ViewRouter:
         self._settled_generation = _BEFORE_START  # the generation in which the masters were last settled
         self._topology = router.topology
         self._generation = 0
+        self._listed: list[int] = []
+        self._listing_changes = 0
         self._replicated: list[int] = []
         self._mastered: set[int] = set()
         self._lost_in: dict[int, int] = {}  # by shard: the last generation in which this node lost some of its slots
@@ -99,6 +101,9 @@ class ViewRouter:
                 self._mastered.remove(shard.id)
                 self._lose(shard.id)
         listed, masters = router.listed_shards(), set(router.masters())
+        if listed != self._listed:
+            self._listed = listed
+            self._listing_changes += 1
         self.has_several_shards = len(listed) > 1
         self._replicated = [] if router.node in masters else listed
         if masters != self._masters:
@@ -106,6 +111,14 @@ class ViewRouter:
         self._is_settled = self._now() - self._changed_at >= self._settle_s
         if self._is_settled:
             self._settled_generation = self._generation
+
+    def own_epoch(self) -> int:
+        """Returns a number that grows whenever the slots for which this node is listed change, until it restarts.
+
+        If it is the same before and after a scan of this node, Valkey GLIDE takes the node's current slots as scanned.
+        """
+        self.observe()
+        return self._router.topology.epoch + self._listing_changes
 
     def is_replica_of(self, shard: int) -> bool:
         """Whether this node was listed as a replica of `shard` when `observe` was last called."""

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from respkv.admin.client import error_code
+from respkv.admin.client import error_code, parse_info
 from respkv.constants.tunables import Tunables
 from respkv.keyspace.hash_slot import slot_of
 from tests.sim.cluster import Sim
@@ -198,6 +198,26 @@ def test_a_scan_that_spans_a_leader_move_returns_the_shard_on_any_connection(clu
 
 
 @pytest.mark.slow
+def own_epoch(client: SimWire) -> int:
+    return int(parse_info(client("CLUSTER INFO").decode())["cluster_my_epoch"])
+
+
+def test_the_epoch_of_a_node_grows_only_when_its_slots_change(cluster: Cluster) -> None:
+    """Valkey GLIDE would otherwise skip the slots that a node has gained since it was scanned."""
+    gaining, other = cluster.view("b"), cluster.view("c")
+    before, unchanged = own_epoch(gaining), own_epoch(other)
+    cluster.lead("b", 0)
+    with_shard = own_epoch(gaining)
+    cluster.lead("a", 0)
+    without_shard = own_epoch(gaining)
+    assert before < with_shard < without_shard
+    assert own_epoch(other) == unchanged
+    cluster.kill("a")
+    cluster.run(0.01)
+    assert "-" in cluster.leaders  # during the election, both nodes list themselves for shard 0
+    assert own_epoch(gaining) > without_shard
+
+
 def test_slots_that_move_to_another_node_stay_covered(cluster: Cluster) -> None:
     source = cluster.view("b")
     expected = set(source("KEYS *"))
