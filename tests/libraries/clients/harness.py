@@ -12,6 +12,7 @@ import pytest
 
 from tests.libraries.clients.site import PASSWORDS, Site
 from tests.libraries.library import Libraries, Library, wait_for_progress
+from tests.support.cluster import NodeProcess
 
 MODES = ("standalone", "sentinel", "cluster")
 _NEVER_EXCUSED = re.compile("NOPERM|CROSSSLOT|unknown (sub)?command")
@@ -27,6 +28,7 @@ class Client:
 
     Attributes:
         needs_its_node: the modes in which it makes no progress while a node is down.
+        needs_a_sole_master: the modes in which it knows no other node while one leads all of several shards.
         takes_locks: it must report locks.
         timeout_error: the error of a timeout so short that a busy machine can exceed it without a fault.
     """
@@ -35,6 +37,7 @@ class Client:
     command: Sequence[object]
     modes: Sequence[str] = MODES
     needs_its_node: Sequence[str] = ("standalone",)
+    needs_a_sole_master: Sequence[str] = ()
     takes_locks: bool = False
     timeout_error: str | None = None
 
@@ -54,13 +57,16 @@ def run_through_faults(site: Site, settings: str, clients: Sequence[Client]) -> 
                 if mode not in client.needs_its_node:
                     failing_over[name] = library
         _run_without_errors(running, clients)
-        site.leader(0).kill()
-        _report("while the leader was dead", failing_over)
+        leader = site.leader(0)
+        continuing = _able_to_leave(site, leader, failing_over, clients)
+        leader.kill()
+        _report("while the leader was dead", continuing)
         site.start()
         _report("after the leader's restart", running)
         for node in site.nodes:
+            continuing = _able_to_leave(site, node, failing_over, clients)
             assert node.stop() == 0
-            _report(f"while {node.name} was stopped", failing_over)
+            _report(f"while {node.name} was stopped", continuing)
             site.start()
             _report(f"after the restart of {node.name}", running)
         site.add_shard()
@@ -69,6 +75,16 @@ def run_through_faults(site: Site, settings: str, clients: Sequence[Client]) -> 
         for mode in client.modes:
             name = f"{client.name}-{mode}"
             _check(site, name, running[name], takes_locks=client.takes_locks)
+
+
+def _able_to_leave(site: Site, node: NodeProcess, failing_over: Libraries, clients: Sequence[Client]) -> Libraries:
+    """Returns the clients that must make progress once `node` is down."""
+    if len(site.shard_ids) == 1 or any(site.leader(shard) is not node for shard in site.shard_ids):
+        return failing_over
+    excused = [f"{client.name}-{mode}" for client in clients for mode in client.needs_a_sole_master]
+    for name in excused:
+        print(f"{name} may wait for {node.name}, the only master")
+    return {name: library for name, library in failing_over.items() if name not in excused}
 
 
 def _run_without_errors(libraries: Libraries, clients: Sequence[Client]) -> None:

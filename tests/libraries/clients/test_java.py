@@ -21,7 +21,7 @@ def test_java_clients_survive_faults(java: list[str], tmp_path: Path, settings: 
     clients = [
         Client("jedis", [*java, "JedisJob"]),
         Client("lettuce", [*java, "LettuceJob"]),
-        Client("redisson", [*java, "RedissonJob"], takes_locks=True),
+        Client("redisson", [*java, "RedissonJob"], needs_a_sole_master=("cluster",), takes_locks=True),
     ]
     with running_site(tmp_path, settings, shards) as site:
         write_key_stores(site.directory)
