@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from respkv.node.identity import stamps
 from tests.crash.harness.directories import keys, lose_everything, write
 from tests.support.cluster import TestCluster, running_cluster, wait_until
 
@@ -24,6 +25,7 @@ def test_three_listed_nodes_survive_the_loss_of_a_journal_and_then_of_a_node(tmp
         cluster.start()
         first, second, _ = cluster.nodes
         write(first, "key")
+        wait_until(lambda: stamps.read_all(second.directory), "the data names the new cluster")
         assert second.stop() == 0
         shutil.rmtree(second.directory / "journal")  # with the manifest
         cluster.start()
