@@ -26,7 +26,8 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         node = Mock(stop=lambda: 0, call=lambda _, *keys: [{"a": b"1"}.get(key) for key in keys])
         command = ["sh", "-c", 'echo "$0"', "\n".join(lines)]
         client = harness.Client("mock", command, modes=["cluster"], takes_locks=True)
-        harness.run_through_faults(Mock(directory=tmp_path, network="127.0.0.", nodes=[node]), "default", [client])
+        site = Mock(directory=tmp_path, network="127.0.0.", nodes=[node], shard_ids=[0])
+        harness.run_through_faults(site, "default", [client])
 
     monkeypatch.setattr(harness, "wait_for_progress", wait_for_exit)
     return run
