@@ -520,6 +520,11 @@ def messages_of_a_peer(rng: Random) -> None:
     encodable, no client is answered twice, and the replica keeps working.
     """
     path = Path(tempfile.mkdtemp(prefix="respkv-fuzz-", dir="/dev/shm" if Path("/dev/shm").is_dir() else None))
+    asyncio.run(_feed_a_replica(rng, path))
+
+
+async def _feed_a_replica(rng: Random, path: Path) -> None:
+    """Needs an event loop, because a request to evict starts tasks."""
     node = FuzzedNode(path, rng.choice((VoterStatus.VOTER, VoterStatus.VOTER, *VoterStatus)))
     try:
         _exchange_messages(rng, node)
