@@ -204,6 +204,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     refresh and StackExchange.Redis do so once a minute by default."""
     reply_memory_bytes: int = 1 << 30
     """The limit on the undelivered replies of all clients together, unless `maxmemory-clients` is higher."""
+    input_memory_bytes: int = 1 << 30
+    """The same for the input that is read ahead for paused clients. Both are lower on a node with little memory."""
     peer_response_timeout_s: float = 0.5
     """After this time, PUBLISH and PUBSUB omit the subscribers of a peer that has not responded."""
     follow_up_timeout_s: float = 2.0

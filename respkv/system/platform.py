@@ -16,6 +16,7 @@ import select
 import socket
 import struct
 import sys
+import termios
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -325,6 +326,24 @@ def has_hung_up(fd: int) -> bool:
     poll = select.poll()
     poll.register(fd, getattr(select, "POLLRDHUP", 0))
     return bool(poll.poll(0))
+
+
+def is_reset(fd: int) -> bool:
+    """Whether a socket's peer can no longer receive, even if input is unread."""
+    if fd < 0:
+        return False
+    poll = select.poll()
+    poll.register(fd, 0)  # errors and hang-ups are always reported
+    return bool(poll.poll(0))
+
+
+def unacknowledged_bytes(fd: int) -> int:
+    """The output in a socket's send queue that its peer has not acknowledged (SIOCOUTQ). The fallback is 0."""
+    try:
+        queued: int = struct.unpack("i", fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(4)))[0]
+    except (OSError, ValueError):  # the latter for the descriptor -1
+        return 0
+    return queued
 
 
 def cork(sock: Any) -> None:

@@ -45,12 +45,16 @@ def request_of(*commands: Command) -> Request:
 
 @dataclass(frozen=True)
 class Row:
-    """`capacity_clients` saturate the cluster. Unless `clients` is set, it follows from the capacity."""
+    """`capacity_clients` saturate the cluster. Unless `clients` is set, it follows from the capacity.
+
+    Each new connection first sends `greeting`, and awaits its replies.
+    """
 
     title: str
     request: Request
     capacity_clients: int = 1
     clients: int = 0
+    greeting: Request | None = None
 
 
 ROWS = {
@@ -64,9 +68,29 @@ ROWS = {
     "lrem": Row("`LREM` among 50,000 elements", request_of(("RPUSH", "jobs", "last"), ("LREM", "jobs", 0, "last"))),
     "transaction": Row("A transaction of 500 `INCR`s", request_of(["MULTI"], *[("INCR", "counter")] * 500, ["EXEC"])),
     "pipeline": Row("A pipeline of 500 `INCR`s", request_of(*[("INCR", "counter")] * 500), capacity_clients=4),
+    "login": Row(
+        "The same after a login",
+        request_of(*[("INCR", "counter")] * 500),
+        capacity_clients=4,
+        greeting=request_of(("HELLO", 2, "AUTH", "default", "any"), ("CLIENT", "SETINFO", "lib-name", "bench")),
+    ),
+    "spread": Row(
+        "A pipeline of `INCR`s on 500 keys",
+        request_of(*[("INCR", f"counter:{i}") for i in range(500)]),
+        capacity_clients=4,
+    ),
+    "short": Row(
+        "A pipeline of 60 `INCR`s", request_of(*[("INCR", "counter")] * 60), capacity_clients=30, clients=4000
+    ),
+    "scripts": Row(
+        "A pipeline of 100 short scripts",
+        request_of(*[("EVAL", "return redis.call('INCR', KEYS[1])", 1, "counter")] * 100),
+        capacity_clients=4,
+    ),
     "clients": Row("`INCR` from many clients", request_of(("INCR", "counter")), capacity_clients=50, clients=5000),
 }
 READ, WRITE = request_of(("GET", "bystander")), request_of(("SET", "bystander", "value"))
+PROBE = request_of(("INCR", "counter"), ("INCR", "counter:0"))
 
 
 class Outcome(NamedTuple):
@@ -77,8 +101,9 @@ class Outcome(NamedTuple):
 class Client:
     """Connects on demand, and closes its connection when a request times out."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, greeting: Request | None) -> None:
         self._port = port
+        self._greeting = greeting
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def run(self, requests: Sequence[Request], seconds: float, pause_s: float = 0.0) -> list[Outcome]:
@@ -100,7 +125,11 @@ class Client:
         return outcomes
 
     async def _exchange(self, request: Request) -> bool:
-        reader, writer = self._streams = self._streams or await asyncio.open_connection(HOST, self._port)
+        if self._streams is None:
+            self._streams = await asyncio.open_connection(HOST, self._port)
+            if self._greeting is not None and not await self._exchange(self._greeting):
+                raise ServerError("the login has failed")
+        reader, writer = self._streams
         writer.write(request.data)
         parser, replies = hiredis.Reader(), []
         while len(replies) < request.replies:
@@ -119,22 +148,28 @@ class Client:
 
 
 async def _run_clients(
-    ports: Sequence[int], count: int, requests: Sequence[Request], seconds: float, pause_s: float = 0.0
+    ports: Sequence[int],
+    count: int,
+    requests: Sequence[Request],
+    seconds: float,
+    pause_s: float = 0.0,
+    greeting: Request | None = None,
 ) -> list[Outcome]:
-    runs = [Client(ports[i % len(ports)]).run(requests, seconds, pause_s) for i in range(count)]
+    runs = [Client(ports[i % len(ports)], greeting).run(requests, seconds, pause_s) for i in range(count)]
     return [outcome for outcomes in await asyncio.gather(*runs) for outcome in outcomes]
 
 
-async def _successes_per_s(ports: Sequence[int], count: int, request: Request, seconds: float) -> float:
+async def _successes_per_s(ports: Sequence[int], count: int, row: Row, seconds: float) -> float:
     began_at = time.monotonic()
-    outcomes = await _run_clients(ports, count, [request], seconds)
+    outcomes = await _run_clients(ports, count, [row.request], seconds, greeting=row.greeting)
     return sum(each.is_ok for each in outcomes) / (time.monotonic() - began_at)
 
 
 async def _recovery_s(ports: Sequence[int]) -> float:
+    """Returns the time until each node promptly writes the keys that most loads write."""
     began_at = time.monotonic()
     while (waited_s := time.monotonic() - began_at) < RECOVERY_S_MAX:
-        if all(each.is_ok and each.seconds < RECOVERED_S for each in await _run_clients(ports, len(ports), [WRITE], 0)):
+        if all(each.is_ok and each.seconds < RECOVERED_S for each in await _run_clients(ports, len(ports), [PROBE], 0)):
             return waited_s
     return RECOVERY_S_MAX
 
@@ -156,14 +191,14 @@ def _run_bystanders(ports: Sequence[int], seconds: float) -> list[Outcome]:
 
 
 def _cells(ports: Sequence[int], row: Row, seconds: float) -> list[str]:
-    capacity = uvloop.run(_successes_per_s(ports[:1], row.capacity_clients, row.request, CAPACITY_S))
+    capacity = uvloop.run(_successes_per_s(ports[:1], row.capacity_clients, row, CAPACITY_S))
     if not capacity:
         raise ServerError(f"{row.title} fails even without overload")
     clients = row.clients or min(CLIENTS_MAX, round(OVERLOAD_FACTOR * TIMEOUT_S * capacity))
     terms = max(map(_sum_of_terms, ports))
     with ProcessPoolExecutor(1) as pool:  # or the bystanders would also wait for the load's event loop
         bystanders = pool.submit(_run_bystanders, ports, seconds)
-        rate = uvloop.run(_successes_per_s(ports, clients, row.request, seconds))
+        rate = uvloop.run(_successes_per_s(ports, clients, row, seconds))
         recovery_s = uvloop.run(_recovery_s(ports))
     elections = max(map(_sum_of_terms, ports)) - terms
     load = [row.title, f"{clients:,}", f"{capacity:,.0f}", f"{rate / capacity:.2f}"]

@@ -231,9 +231,10 @@ def test_a_client_that_reads_no_replies_is_paused_again_after_a_blocking_command
         block(wire, other, *["GET large"] * 100)
         assert other("RPUSH jobs job") == 1
         assert wire.reply() == [b"jobs", b"job"]
-        wire.socket.settimeout(1)
-        with pytest.raises(TimeoutError):
-            flood(wire)
+        flood(wire)
+        listed = [dict(each.split("=") for each in line.split()) for line in other("CLIENT LIST").decode().splitlines()]
+        assert max(int(each["qbuf"]) for each in listed) > 100 << 20
+        assert max(int(each["omem"]) for each in listed) < 10 << 20
 
 
 @pytest.mark.slow

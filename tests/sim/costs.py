@@ -12,10 +12,10 @@ from zlib import crc32
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.suspension import SLICE_S
 from respkv.server.clients.connection import Connection
+from respkv.server.dispatch import runner, windows
 from respkv.shard.overload import budget, costs, line
 from respkv.shard.pipeline.batching import batcher, splitting
 from respkv.shard.pipeline.forwarding import forward_client
-from respkv.shard.pipeline.holding import turns
 from respkv.shard.state import executor
 
 if TYPE_CHECKING:
@@ -30,9 +30,10 @@ _SMALL_LIMITS = (
     (costs, "CHEAP_ARGUMENTS_MAX", 0),
     (forward_client, "CHEAP_BYTES_MAX", 0),
     (batcher, "BATCH_COMMANDS_MAX", 4),
-    (turns, "BATCH_COMMANDS_MAX", 4),
-    (turns, "QUEUE_COMMANDS_MAX", 4),
-    (turns, "PIPELINE_COMMANDS_MIN", 3),
+    (runner, "PIPELINE_COMMANDS_MIN", 2),
+    (windows, "WINDOW_MIN", 2),
+    (windows, "OVERLOADED_WINDOW_MIN", 1),
+    (windows, "WINDOW_MAX", 4),
     (line, "OVERLOAD_DELAY_S", 0.02),
     (line, "OVERLOAD_COST_S", 0.001),
 )
@@ -52,7 +53,7 @@ def charge(world: World, cost_s: Callable[[Spec, list[bytes]], float]) -> None:
 
     def has_departed(self: Connection) -> bool:
         """Adds what the kernel would report for a socket that is not being read."""
-        return original(self) or (bool(self.flow.reasons) and getattr(self.transport, "has_hung_up", False))
+        return original(self) or (not self.flow.is_reading and getattr(self.transport, "has_hung_up", False))
 
     original = vars(Connection)["has_departed"].fget
     world.patches.enter_context(patch.object(Connection, "has_departed", property(has_departed)))

@@ -80,7 +80,7 @@ class ClientActivity:
             self._measured[connection] = None
             output_bytes, is_blocked = held.replies + held.output, connection in self.blocked
             self._record(connection, Totals(held.total, held.query + held.arguments, output_bytes))
-            has_commands = connection.chunk or connection.is_parked or (connection.flow.backlog and not is_blocked)
+            has_commands = connection.chunk or connection.is_parked or (connection.flow.has_input and not is_blocked)
             if has_commands or output_bytes or len(connection.reply_queue) > is_blocked:
                 self._active[connection] = None
                 active.append(connection)

@@ -39,9 +39,10 @@ class Buffers(NamedTuple):
 def measure(connection: Connection, reply_bytes: int) -> Buffers:
     """Returns a client's buffer sizes. `reply_bytes` is the output to be written to it in this loop iteration."""
     parser, queue, transaction = connection.parser, connection.reply_queue, connection.session.transaction
-    pending, backlog = parser.pending_bytes, connection.flow.backlog
+    pending, flow = parser.pending_bytes, connection.flow
     parsed = parser.argument_bytes if pending else 0
-    query = pending - parsed + (sum(map(len, chain.from_iterable(backlog))) if backlog else 0)
+    backlog = sum(map(len, chain.from_iterable(flow.backlog))) if flow.backlog else 0
+    query = pending - parsed + backlog + flow.unparsed_bytes
     queued = 0 if transaction is None else transaction.bytes
     parts = [connection.unsent_bytes, *map(_REPLY_BYTES, queue)]
     return Buffers(query, parsed + queue.command_bytes, queued, reply_bytes, len(parts) - parts.count(0), sum(parts))

@@ -1,7 +1,8 @@
 """Lets a connection finish its backlog after its client has gone.
 
 Redis executes a pipeline as it arrives, so a client may send one and disconnect without reading the replies. Here some
-commands wait for earlier ones. They still run, up to the first that may block, or pop an element that nobody receives.
+commands wait for earlier ones. They still run, up to the first that may block. A client that has waited for its replies
+and then *given up* wanted them, so its commands also stop at the first pop, whose element nobody would receive.
 Scripts run, as in Redis, although they may pop.
 """
 
@@ -9,16 +10,25 @@ from __future__ import annotations
 
 import asyncio
 from itertools import takewhile
+from typing import Final
 
 from respkv.commands.core.table import Spec, find, spec_keys
+from respkv.commands.pops import SILENT_MOVES
 from respkv.server.session.session import Session
 
+GIVES_UP_AFTER_S: Final = 0.1
+"""A client that leaves sooner after its last input has not waited for a reply."""
 
-def commands_to_finish(session: Session, backlog: list[list[bytes]]) -> list[list[bytes]]:
+
+def commands_to_finish(session: Session, backlog: list[list[bytes]], *, has_given_up: bool) -> list[list[bytes]]:
     """Returns the leading commands of `backlog` that are executed although their client has gone."""
+    if session.blocked:
+        return []
+    if not has_given_up:  # the general route stops at a command that would block
+        return backlog
     queued = session.transaction.requests if session.transaction is not None else ()
     read_keys: set[bytes] = set()
-    if session.blocked or any(_needs_client(request.spec, request.args, read_keys) for request in queued):
+    if any(_needs_client(request.spec, request.args, read_keys) for request in queued):
         return []
     return list(takewhile(lambda args: not _needs_client(find(args[0]), args, read_keys), backlog))
 
@@ -30,6 +40,8 @@ def _needs_client(spec: Spec | None, args: list[bytes], read_keys: set[bytes]) -
     """
     if spec is None or spec.routing.may_block:
         return True
+    if args[0].upper() in SILENT_MOVES:
+        return False
     keys = spec_keys(spec, args) if spec.arity_ok(len(args)) else ()
     if any("RO" in each.access and "access" in each.access for each in spec.key_specs):
         read_keys.update(keys)

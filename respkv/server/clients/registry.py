@@ -14,6 +14,7 @@ from respkv.server.clients.activity import ClientActivity
 from respkv.server.clients.buffers import Buffers, measure
 from respkv.server.clients.capacity import ClientCapacity, ProbeResponse
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.flow_control import HELD, YIELDED
 from respkv.server.clients.pops import awaits_pop
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.clients.sockets import keep_alive
@@ -22,6 +23,7 @@ from respkv.system.clock import Clock
 log = structlog.get_logger()
 
 NEEDED_FOR_FILES: Final = "data files need the file descriptors"
+_WAITS_FOR_NODE: Final = HELD | YIELDED
 
 
 class ConnectionCounters(Protocol):
@@ -34,6 +36,7 @@ class ClientRegistry(Mapping[int, Connection]):
 
     Args:
         message_bytes: returns the size of a client's unsent push messages.
+        read_ahead: follows a paused client that may need a larger allowance.
         on_departure: handles a client that has closed its side while it has unfinished commands.
         on_unsubscribe: ends a client's subscriptions, tracking and monitoring.
         on_remove: releases the other resources of a client that has disconnected.
@@ -53,6 +56,7 @@ class ClientRegistry(Mapping[int, Connection]):
         message_bytes: Callable[[Connection], int],
         clock: Clock,
         *,
+        read_ahead: Callable[[Connection], None],
         on_departure: Callable[[Connection], None],
         on_unsubscribe: Callable[[Connection], None],
         on_remove: Callable[[Connection], None],
@@ -60,6 +64,7 @@ class ClientRegistry(Mapping[int, Connection]):
     ) -> None:
         self.clock = clock
         self.slow_path_reasons = self.in_cluster_view = 0
+        self.read_ahead = read_ahead
         self._on_departure = on_departure
         self._on_unsubscribe = on_unsubscribe
         self._on_remove = on_remove
@@ -156,7 +161,7 @@ class ClientRegistry(Mapping[int, Connection]):
             if (connection := self._connections.get(heapq.heappop(self._seen)[1])) is None:
                 continue
             session = connection.session
-            is_waiting = connection.reply_queue or connection.is_held or session.id in exempt
+            is_waiting = connection.reply_queue or connection.flow.reasons & _WAITS_FOR_NODE or session.id in exempt
             if session.last_at >= now - limit:
                 heapq.heappush(self._seen, (session.last_at, session.id))
             elif is_waiting or session.subscriptions is not None or session.monitors:

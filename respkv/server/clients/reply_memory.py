@@ -54,7 +54,7 @@ class _Usage:
 
 
 class ReplyMemory:
-    """Accounts for undelivered replies. `evicted` counts the clients that it or `maxmemory-clients` has closed."""
+    """Accounts for undelivered replies. `evicted` counts the clients that any limit on memory has closed."""
 
     def __init__(self) -> None:
         self.limit_bytes = DEFAULT_TUNABLES.reply_memory_bytes  # until `ClientLimits.configure` sets it
@@ -109,6 +109,12 @@ class ReplyMemory:
             usage.unsent_bytes = unsent_bytes
         self._evict(self._hard_limit_bytes)
 
+    def evict(self, client: Client, held_bytes: int) -> None:
+        """Disconnects a client for the `held_bytes` of memory that it uses."""
+        log.warning("client_evicted", client=client.session.id, address=client.session.address, bytes=held_bytes)
+        client.abort()
+        self.evicted += 1
+
     @property
     def _hard_limit_bytes(self) -> int:
         return self.limit_bytes + self.limit_bytes // 4
@@ -130,9 +136,6 @@ class ReplyMemory:
             elif self._total_bytes > target_bytes and client is not spared and not client.session.no_evict:
                 if only_stalled and self._usage[client].idle_polls < STALLED_POLLS:
                     continue
-                session = client.session
-                log.warning("client_evicted", client=session.id, address=session.address, bytes=held[client])
-                client.abort()
+                self.evict(client, held[client])
                 del self._usage[client]
                 self._total_bytes -= held[client]
-                self.evicted += 1

@@ -89,6 +89,11 @@ class ReplyQueue(deque[QueuedReplies]):
         self.command_bytes += batch.size
         return len(self) >= ENTRIES_MAX or self.command_bytes > COMMAND_BYTES_MAX
 
+    @property
+    def has_room(self) -> bool:
+        """Whether a paused connection may take further input."""
+        return len(self) < ENTRIES_MAX // 2 and self.command_bytes <= COMMAND_BYTES_MAX
+
     def add_message(self, data: bytes) -> None:
         """Appends a push message to a queue that is not empty."""
         last = self[-1]

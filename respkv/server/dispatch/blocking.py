@@ -170,7 +170,7 @@ class BlockedCall:
         if connection.blocked is not self:  # it was answered immediately
             self._waiting = None
             return
-        connection.flow.read_ahead()
+        connection.flow.follows_blocking = True
         if wait.timeout_s:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(_aligned(wait.timeout_s, loop.time()), self._unblock)

@@ -13,7 +13,8 @@ A write is refused in two cases:
 - No fence ahead of it has been lifted for the cluster timeout.
 - Its connection has a late write on a shard that it does not need. The connection's reads would wait with it.
 
-A client that has gone would not learn of a refusal, so its write waits instead, for as long as the node is ready.
+A client that has gone would not learn of a refusal, so its write waits instead, for as long as the node is ready. It
+is dropped only under overload, as in any other line.
 """
 
 from __future__ import annotations
@@ -41,10 +42,12 @@ from respkv.server.dispatch.unfinished_writes import (
     wildcard_of,
     writing_batches,
 )
+from respkv.server.limits.client_line import ClientLine
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.shard.handle import ShardHandle
+from respkv.shard.overload.budget import Budget
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 
 POLL_S: Final = 0.005  # polling keeps callbacks off the path of replies
@@ -76,6 +79,7 @@ class Fences:
         gate: Gate,
         readiness: Readiness,
         renamed: Renamed,
+        budget: Budget,
         merge: Callable[[Iterable[Connection]], Collection[Connection]],
     ) -> None:
         self.raised: set[_Fence] = set()
@@ -91,6 +95,7 @@ class Fences:
         self._lines: dict[Key, deque[_Fence]] = {}  # late writes come first, because they wait for nothing
         self._number = 0  # of the next departure
         self._held: dict[Connection, _Wait] = {}
+        self._held_line = ClientLine(budget)  # it only decides what is dropped
         self._resumed: _Wait | None = None  # its connection is executing its backlog
 
     # -- raising and lifting
@@ -125,6 +130,7 @@ class Fences:
 
     def _lift(self, fence: _Fence) -> None:
         self.raised.remove(fence)
+        self._held_line.progress_at = self._now()
         for key in fence.keys:
             self._lines[key].remove(fence)
             if not self._lines[key]:
@@ -164,8 +170,8 @@ class Fences:
         if wait is None or self._is_refused(wait):
             return False
         self._held[connection] = wait
+        self._held_line.join(connection, 0)
         connection.flow.pause(HELD)
-        connection.flow.collect()  # so that a close behind further commands is noticed
         return True
 
     def refuses(self, connection: Connection, request: Request) -> bool:
@@ -234,9 +240,21 @@ class Fences:
             self._update(wait)
             if wait.fence is None and (merged := self._merge(self._line_from(wait.connection))):
                 for connection in merged:
-                    del self._held[connection]
+                    self._release(connection)
             elif wait.fence is None or (now >= wait.deadline and self._may_refuse(wait)):
-                self._resume(self._held.pop(wait.connection))
+                self._resume(self._release(wait.connection))
+
+    def tick(self) -> None:
+        """Drops the held commands of departed clients while too many wait."""
+        for connection in self._held:
+            self._held_line.join(connection, len(connection.flow.backlog))
+        for connection in self._held_line.tick():
+            connection.drop_later_commands()
+            self._resume(self._release(connection))
+
+    def _release(self, connection: Connection) -> _Wait:
+        self._held_line.leave(connection)
+        return self._held.pop(connection)
 
     def _may_refuse(self, wait: _Wait) -> bool:
         return not wait.connection.has_departed or self._readiness.problem() is not None

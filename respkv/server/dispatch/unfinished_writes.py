@@ -108,7 +108,7 @@ def writing_batches(connection: Connection, renamed: Renamed) -> list[QueuedRepl
 
 def unfinished_keys(connection: Connection, renamed: Renamed) -> set[Key]:
     """Returns the keys that a connection writes in its pending batches and its backlog."""
-    backlog, transaction = connection.flow.backlog, connection.session.transaction
+    backlog, transaction = [] if connection.drops_commands else connection.flow.backlog, connection.session.transaction
     keys = written_keys(backlog, renamed, has_multi=transaction is not None)
     if backlog and transaction is not None:
         keys |= written_keys((each.args for each in transaction.requests), {}, has_multi=True)

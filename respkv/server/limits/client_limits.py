@@ -5,11 +5,14 @@ Both are checked twice per second, and only while set. The soft limit counts the
 object enforces the hard limit whenever it writes to the socket, and `respkv.server.events.outbox` enforces the limits
 of subscribers.
 
-A built-in limit on the total size of all clients' undelivered replies (`respkv.server.clients.reply_memory`) always
-applies. A higher `maxmemory-clients` raises it.
+Two built-in limits always apply, to the undelivered replies of all clients (`respkv.server.clients.reply_memory`) and
+to their waiting input (`respkv.server.limits.read_ahead`). They are lower on a node with little memory, and a higher
+`maxmemory-clients` raises them.
 """
 
 from __future__ import annotations
+
+from typing import Final
 
 import structlog
 
@@ -17,16 +20,21 @@ from respkv.config import Config
 from respkv.config.limits import Limit
 from respkv.constants.tunables import Tunables
 from respkv.server.clients.registry import ClientRegistry
+from respkv.server.limits.read_ahead import ReadAhead
+from respkv.system.memory import usable_bytes
 
 log = structlog.get_logger()
+
+MEMORY_SHARE: Final = 0.25  # of the node's memory, for each built-in limit
 
 
 class ClientLimits:
     """Disconnects clients that exceed their buffer limits."""
 
-    def __init__(self, clients: ClientRegistry, tunables: Tunables) -> None:
+    def __init__(self, clients: ClientRegistry, read_ahead: ReadAhead, tunables: Tunables) -> None:
         self._tunables = tunables
         self._clients = clients
+        self._read_ahead = read_ahead
         self._reply_memory = clients.reply_memory
         self._soft = Limit()
         self._over_since: dict[int, float] = {}
@@ -35,7 +43,12 @@ class ClientLimits:
     def configure(self, config: Config) -> None:
         self._soft = config.client_output_buffer.normal
         self._total_limit_bytes = config.maxmemory_clients.of(config.maxmemory_bytes)
-        self._reply_memory.limit_bytes = max(self._tunables.reply_memory_bytes, self._total_limit_bytes)
+        tunables, share_bytes = self._tunables, int(MEMORY_SHARE * usable_bytes())
+        reply_share_bytes = max(share_bytes, tunables.reply_bytes_max)  # so that the largest value stays readable
+        self._reply_memory.limit_bytes = max(
+            min(tunables.reply_memory_bytes, reply_share_bytes), self._total_limit_bytes
+        )
+        self._read_ahead.limit_bytes = max(min(tunables.input_memory_bytes, share_bytes), self._total_limit_bytes)
 
     def poll(self) -> None:
         self._reply_memory.poll()
@@ -67,9 +80,7 @@ class ClientLimits:
         if excess <= 0:
             return
         for size, connection in sorted(sizes, key=lambda each: each[0], reverse=True):
-            log.warning("client_evicted", client=connection.session.id, address=connection.session.address, bytes=size)
-            connection.abort()
-            self._reply_memory.evicted += 1
+            self._reply_memory.evict(connection, size)
             excess -= size
             if excess <= 0:
                 return

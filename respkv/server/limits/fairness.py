@@ -2,7 +2,7 @@
 
 A command always runs to completion, but one client's pipeline runs for at most `SHARE_S` at a time. Once the budget
 of a loop iteration is spent, only single cheap commands start. Other clients wait in a line (`respkv.shard.overload`),
-and their connections are not read meanwhile. Other clients' commands can therefore run in the middle of a long
+and their input is not parsed meanwhile. Other clients' commands can therefore run in the middle of a long
 pipeline, but never in the middle of one that takes less than `SHARE_S`, however many clients there are.
 """
 

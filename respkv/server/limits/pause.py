@@ -1,6 +1,6 @@
 """CLIENT PAUSE: defers commands until the pause ends.
 
-A connection whose next command is paused stops executing and reading. The command stays queued and runs, with those
+A connection whose next command is paused stops executing. The command stays queued and runs, with those
 after it, when the pause ends. Invalid commands get their error immediately. During a pause this node does not propose
 the removal of expired keys.
 

@@ -84,12 +84,16 @@ class Line:
         since, count = self.since, len(costs)
         self._turns += 1
         if self._turns % OLDEST_EVERY == 0:
-            return sorted(costs, key=since.__getitem__)
+            return sorted(costs, key=lambda sender: (self._is_about_to_leave(sender), since[sender]))
         late_before = self._now() - self._patience_s / 3 if self.is_overloaded else -inf
         timely = [sender for sender in costs if since[sender] >= late_before or sender in self._begun]
         late = [sender for sender in costs if since[sender] < late_before and sender not in self._begun]
         timely.sort(key=lambda sender: since[sender] + count * costs[sender])
         return timely + sorted(late, key=since.__getitem__, reverse=True)
+
+    def _is_about_to_leave(self, sender: Any) -> bool:
+        """Whether a sender is near the end of the others' patience. Serving it would probably be in vain."""
+        return self.is_overloaded and 1 / 2 < (self._now() - self.since[sender]) / self._patience_s < 4 / 3
 
     def observe(self, costs: Mapping[Any, float]) -> None:
         """Decides whether the line is overloaded. Call it several times a second, while its work is being served."""

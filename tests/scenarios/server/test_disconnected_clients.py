@@ -3,6 +3,7 @@
 import pytest
 
 from respkv.raft.messages import ACK
+from respkv.server.clients.departed import GIVES_UP_AFTER_S
 from tests.sim.cluster import Sim
 
 SCRIPT = "EVAL return(redis.call('INCR',KEYS[1])) 1 {other}"
@@ -15,12 +16,12 @@ def sim():
         yield sim
 
 
-def send_and_reset(sim, *commands):
+def send_and_reset(sim, *commands, waits_s=GIVES_UP_AFTER_S + 0.02):
     """Returns the client's ID, and the hold that keeps its first write in flight."""
     with sim.connect("a") as client:
         client_id, commits = client("CLIENT ID"), sim.hold(ACK)
         client.send(*commands)
-        sim.run(0.02)
+        sim.run(waits_s)
     sim.run(0.02)
     return client_id, commits
 
@@ -46,6 +47,25 @@ def test_the_client_is_removed_and_consumes_nothing(sim, last):
     assert final_count(sim, *send_and_reset(sim, *ROUND * 3, last, *ROUND)) == 3
     assert sim.call("a", "LLEN jobs") == 1
     assert sim.call("b", "PUBLISH news m") == 0
+
+
+@pytest.mark.parametrize("move", ["RENAME {a}old {a}new", "renamenx {a}old {a}new", "SMOVE {a}old {a}new member"])
+def test_a_move_that_replies_with_no_data_is_executed(sim, move):
+    sim.call("a", "SADD {a}old member")
+    assert final_count(sim, *send_and_reset(sim, *ROUND * 2, "SMEMBERS {a}old", move, *ROUND)) == 3
+    assert sim.call("a", "SMEMBERS {a}new") == [b"member"]
+
+
+@pytest.mark.parametrize("pop", [["LPOP jobs"], ["LRANGE jobs 0 0", "LTRIM jobs 1 -1"], ["MISSING", "DEL jobs"]])
+def test_a_client_that_has_not_waited_pops_as_in_redis(sim, pop):
+    sim.call("a", "RPUSH jobs job")
+    assert final_count(sim, *send_and_reset(sim, *ROUND * 2, *pop, *ROUND, waits_s=0.001)) == 3
+    assert sim.call("a", "LLEN jobs") == 0
+
+
+def test_a_client_that_has_not_waited_never_blocks(sim):
+    assert final_count(sim, *send_and_reset(sim, *ROUND * 2, "BLPOP jobs 0", *ROUND, waits_s=0.001)) == 2
+    assert sim.connect("a").pipeline("RPUSH jobs job", "LLEN jobs") == [1, 1]
 
 
 def test_a_transaction_whose_pop_is_already_queued_is_dropped(sim):

@@ -121,8 +121,7 @@ def test_slots_move_while_costly_commands_keep_waiting(node):
 
 
 @pytest.mark.parametrize("node", "ab")
-def test_cheap_pipelines_take_turns_only_behind_a_long_queue(node, monkeypatch):
-    monkeypatch.setattr(turns, "QUEUE_COMMANDS_MAX", 4000)
+def test_a_write_overtakes_the_pipelines_that_wait_for_a_window(node):
     with Sim(follow_clients=False) as sim:
         charged(sim, {"incr": 0.00005})
         wires = [sim.send(node, *["INCR count"] * 500) for _ in range(40)]

@@ -14,7 +14,7 @@ from respkv.replies.reply import LargeBulk
 from respkv.resp.limits import Limits
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
-from respkv.server.clients.flow_control import BUSY, HELD, READ_AHEAD_COMMANDS, WRITE_BLOCKED, YIELDED
+from respkv.server.clients.flow_control import BUSY, HELD, READ_AHEAD_BYTES, YIELDED
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.dispatch.multi_step import MultiStepCall
 from respkv.server.dispatch.shards import has_writes_in_flight
@@ -111,28 +111,25 @@ def test_later_reads_wait_for_a_log_entry_of_a_multi_step_command(writer: ReplyW
     assert has_writes_in_flight(client, batch, handle)
 
 
-def test_the_backlog_runs_and_reading_resumes_only_after_every_pause_reason_is_cleared(writer: ReplyWriter) -> None:
+def test_the_backlog_runs_only_after_every_wait_for_the_node_has_ended(writer: ReplyWriter) -> None:
     client = connect(writer)
-    for reason in (HELD, YIELDED, WRITE_BLOCKED):
+    for reason in (HELD, YIELDED):
         client.flow.pause(reason)
     client.submit([[b"PING"]], 14)
-    for reason in (WRITE_BLOCKED, HELD):
-        client.resume(reason)
+    client.resume(HELD)
     client.executor.execute_backlog.assert_not_called()
-    client.transport.resume_reading.assert_not_called()
     client.resume(YIELDED)
-    client.executor.execute_backlog.assert_called_once_with(client, [[b"PING"]])
-    client.transport.pause_reading.assert_called_once()
-    client.transport.resume_reading.assert_called_once()
+    client.executor.execute_backlog.assert_called_once_with(client, [[b"PING"]], 0)
     assert client.flow.reasons == 0
 
 
-def test_a_blocked_client_is_read_only_up_to_a_limit(writer: ReplyWriter) -> None:
+def test_a_paused_client_is_read_up_to_its_allowance(writer: ReplyWriter) -> None:
     client = connect(writer)
+    client.transport.is_closing.return_value = False
     client.flow.pause(HELD)
-    client.flow.read_ahead()
-    client.transport.reset_mock()
-    client.submit([[b"PING"]] * READ_AHEAD_COMMANDS, 0)
+    client.keep(bytes(READ_AHEAD_BYTES - 1), 0.0)
     client.transport.pause_reading.assert_not_called()
-    client.submit([[b"PING"]], 0)
+    client.keep(b"x", 0.0)
     client.transport.pause_reading.assert_called_once()
+    client.flow.take_piece()
+    client.transport.resume_reading.assert_called_once()

@@ -29,6 +29,7 @@ from respkv.server.dispatch.batched.planner import Planner
 from respkv.server.dispatch.batched.route import BatchedRoute
 from respkv.server.dispatch.order import Order
 from respkv.server.dispatch.runner import ARRIVALS_MAX, CommandRunner
+from respkv.server.dispatch.windows import Windows
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import TIMED_ALONE_S, Timekeeper
@@ -140,6 +141,7 @@ class World:
             Mock(),
             self.writer,
             TimeSlices(self.budget, self.wake, self.fault),
+            Windows(self.budget, self.router, batched.commands, self.fault),
             self.timekeeper,
             self.fault,
         )
@@ -158,7 +160,7 @@ class World:
         client = Client(
             executor=self.runner,
             writer=self.writer,
-            registry=Mock(slow_path_reasons=0),
+            registry=Mock(slow_path_reasons=0, clock=self.time.clock),
             access=Mock(open=True, initial_user=default_user),
             limits=Limits(),
             cluster_view=cluster_view,
@@ -399,7 +401,10 @@ def test_a_read_that_cannot_be_answered_immediately_leaves_the_batched_route(
         world.runner.run_arrived()
     client.data_received((b"x\r\n" if what == "within a command" else b"") + command(name, key))
     world.runner.run_arrived()
-    assert world.ran[-1] == (client, [name, key])
+    if what == "paused":
+        assert client.flow.take_piece() == command(name, key)
+    else:
+        assert world.ran[-1] == (client, [name, key])
     assert world.writer.queued == []
     assert (world.stats.hits, world.stats.misses, world.stats.commands) == (0, 0, len(world.ran))
 

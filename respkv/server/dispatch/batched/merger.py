@@ -150,6 +150,8 @@ class Merger:
             has_other_reasons = connection.slow_path_reasons & ~(_MERGED_SLOW_PATHS | FENCED | IN_TRANSACTION)
             if connection.reply_queue or has_other_reasons or bytes_left <= 0 or not _is_like(session, first):
                 return
+            if connection.flow.unparsed_bytes:  # no fence covers it
+                return
             batch = PipelineBatch(connection, 0, [], backlog[:commands_left])
             units = list(self._units(batch, self._route.resolve(batch.commands)))
             if not units or (session.cluster_view and not self._has_one_slot(session, units)):

@@ -29,12 +29,13 @@ from typing import Any, Final
 import msgspec
 
 from respkv.commands.core.table import COMMANDS
+from respkv.commands.pops import has_short_reply
 from respkv.replies import errors
 from respkv.replies.reply import Reply, RespError
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.departed import commands_to_finish
-from respkv.server.clients.flow_control import HELD, READ_AHEAD_COMMANDS
+from respkv.server.clients.flow_control import BURST_COMMANDS, HELD, PIECE_BYTES
 from respkv.server.dispatch.call import Call, Later
 from respkv.server.dispatch.cross_shard.route import RETRY_S, CrossShardRoute
 from respkv.server.dispatch.handlers import Handlers
@@ -132,12 +133,12 @@ class MergedPipeline:
         if fault is not None:
             self._fail(len(self._units), fault)
         for batch in self._batches:
-            connection = batch.connection
-            may_collect = len(self._batches) == 1 and 0 < len(connection.flow.backlog) < READ_AHEAD_COMMANDS
-            if may_collect and self._has_committed_round:
-                asyncio.get_running_loop().call_later(COLLECT_S, connection.resume, HELD)
+            flow = batch.connection.flow
+            has_few = flow.has_input and len(flow.backlog) < BURST_COMMANDS and flow.unparsed_bytes < PIECE_BYTES
+            if has_few and len(self._batches) == 1 and self._has_committed_round:
+                asyncio.get_running_loop().call_later(COLLECT_S, batch.connection.resume, HELD)
             else:
-                connection.flow.clear(HELD)
+                flow.clear(HELD)
             finish(batch)
 
     @property
@@ -189,7 +190,7 @@ class MergedPipeline:
     def _when_ready(self, units: list[Unit]) -> Steps[list[Unit]]:
         """Waits until `units` may be submitted. Returns those to submit now, or none to drop the next client's."""
         requests = [request for unit in units for request in unit.requests]
-        while (len(self._batches) == 1 and self._call.connection.is_write_blocked) or self._hooks.is_paused(requests):
+        while self._awaits_reader(requests) or self._hooks.is_paused(requests):
             yield self._call.sleep(RETRY_S)
         ready: list[Unit] = []
         for batch, group in groupby(units, attrgetter("batch")):
@@ -200,6 +201,10 @@ class MergedPipeline:
             if len(kept) < len(own):
                 break
         return self._in_message_order(ready)
+
+    def _awaits_reader(self, requests: list[Request]) -> bool:
+        is_unread = len(self._batches) == 1 and self._call.connection.is_write_blocked
+        return is_unread and not all(has_short_reply(request.args) for request in requests)
 
     def _in_message_order(self, units: list[Unit]) -> list[Unit]:
         """Returns the leading `units` whose messages keep their order however slow a link is.
@@ -310,7 +315,8 @@ def _units_to_finish(connection: Connection, units: list[Unit]) -> list[Unit]:
         return []
     if not connection.has_lost_socket:
         return units
-    count = len(commands_to_finish(connection.session, [request.args for unit in units for request in unit.requests]))
+    commands = [request.args for unit in units for request in unit.requests]
+    count = len(commands_to_finish(connection.session, commands, has_given_up=connection.has_given_up))
     return units[: sum(end <= count for end in accumulate(len(unit.requests) for unit in units))]
 
 

@@ -1,9 +1,8 @@
 """Holds costly work on its client's node, and lets it into a shard's queue one turn at a time.
 
 A sender's commands are *held* if they are costly (`respkv.shard.overload`), write to a search index that is behind
-(`respkv.shard.pipeline.holding.throttle`), are a long pipeline that finds the queue full, or follow held ones. Other
-senders overtake them. A held batch has one sender, and follows all commands of that sender that are queued or in
-flight.
+(`respkv.shard.pipeline.holding.throttle`), or follow held ones. Other senders overtake them. A held batch has one
+sender, and follows all commands of that sender that are queued or in flight.
 
 A turn takes about as many held commands as one execution has time for. Each node has one turn in flight, so the
 leader's queue stays short, and the node that first learns of a client's departure can still drop its commands. Held
@@ -12,7 +11,6 @@ commands do not time out while the shard, or the index that they wait for, makes
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import accumulate
 from math import inf
@@ -25,7 +23,7 @@ from respkv.shard.overload.costs import CHEAP_S, name_of
 from respkv.shard.overload.line import Line
 from respkv.shard.pipeline.batching import overtaking, splitting
 from respkv.shard.pipeline.batching.backlog import Backlog
-from respkv.shard.pipeline.batching.batcher import BATCH_COMMANDS_MAX, Batcher, ClientBatch
+from respkv.shard.pipeline.batching.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.batching.epochs import NEVER_HELD
 from respkv.shard.pipeline.batching.inflight import Held, InFlightBatches
 from respkv.shard.pipeline.batching.splitting import Item
@@ -34,10 +32,6 @@ from respkv.shard.protocol.operations import OPERATIONS, TRANSACTIONS, can_read,
 from respkv.shard.protocol.runs import Ops, command_of, count_commands
 from respkv.shard.state.scripts import runs_scripts
 
-QUEUE_COMMANDS_MAX: Final = 32_000
-"""Until this many are queued, cheap commands take no turns, which would double their cost."""
-PIPELINE_COMMANDS_MIN: Final = 64
-"""This many commands of one sender in a batch are a long pipeline."""
 _TURN_SHARE: Final = 0.8  # of the time of an execution, so that most turns fit into one
 _DROPS_PER_TICK_MAX: Final = 10_000  # commands; dropping one takes as long as executing a cheap one
 _NOTIFY_EVERY_S: Final = 1.0
@@ -93,20 +87,11 @@ class Turns:
 
     def screen(self, batch: ClientBatch) -> bool:
         """Holds those commands of a new batch that have to wait. Returns whether any are left for the queue."""
-        if len(batch.sinks) >= BATCH_COMMANDS_MAX and batch.origin is None:
-            self._senders |= self._overflowing(batch)
         if not (self.throttle.applies_to(batch) or self._senders or self._budget.is_contended):
             return True
         parts = self._take_waiting(batch, self._senders, is_new=True)
         self._inflight.held.update(parts)
         return batch not in parts and bool(batch.callers)
-
-    def _overflowing(self, batch: ClientBatch) -> set[Any]:
-        """Returns the senders of the long pipelines in a new batch, if the queue is too long to take them."""
-        if sum(len(queued.sinks) for queued in self._inflight.queue) < QUEUE_COMMANDS_MAX:
-            return set()
-        counts = Counter(caller.sender_of(token) for caller, token in batch.sinks)
-        return {sender for sender, count in counts.items() if count >= PIPELINE_COMMANDS_MIN}
 
     def await_outcome(self, batch: ClientBatch) -> None:
         """Holds the later commands of the senders of a delayed batch, which would block the queue."""

@@ -1,0 +1,134 @@
+"""Decides how much input the node reads ahead for paused connections, and bounds the memory of that input.
+
+A connection that makes progress keeps the usual allowance (`respkv.server.clients.flow_control`), which slows a bulk
+loader or a slow reader to its pace. In each tick in which it makes none, it may read up to `STEP_BYTES` more:
+
+- If its replies are unread, the client may be sending its whole pipeline first, and would otherwise wait forever.
+- If it waits for the node, the client may have given up, and its close cannot arrive until the input before it is read.
+
+In the second case, another write may have been acknowledged since such a close, without a fence. The connection is
+therefore `SUSPECTED` until its client has acknowledged a reply; a closed socket answers with a reset instead.
+
+All connections share one limit. At that limit reading stops, and the clients with the most input are disconnected
+once their own behavior has stalled them for `STALLED_S`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+
+from respkv.resp.limits import Limits
+from respkv.server.clients.connection import Connection
+from respkv.server.clients.flow_control import PIECE_BYTES, READ_AHEAD_BYTES, SUSPECTED
+from respkv.server.clients.reply_memory import ReplyMemory
+from respkv.server.session.session import REPLY_OFF
+from respkv.system import platform
+from respkv.system.clock import Clock
+
+log = structlog.get_logger()
+
+STEP_BYTES: Final = 8 << 20
+"""It is small enough that a slow reader, whose progress shows only now and then, takes little of the limit."""
+STALLED_S: Final = 5.0
+
+
+@dataclass(slots=True)
+class _Progress:
+    """A connection's counters at the last tick, and when they last showed progress."""
+
+    acknowledged_bytes: int
+    parsed_bytes: int
+    commands: int
+    at: float
+
+    @classmethod
+    def of(cls, connection: Connection, now: float) -> _Progress:
+        session = connection.session
+        acknowledged = session.sent_bytes - connection.unsent_bytes - platform.unacknowledged_bytes(connection.fd)
+        return cls(acknowledged, session.received_bytes - connection.flow.unparsed_bytes, session.commands, now)
+
+
+class ReadAhead:
+    """Sets the allowances of one node's connections. `limit_bytes` bounds their unparsed input and unsent replies."""
+
+    def __init__(self, limits: Limits, reply_memory: ReplyMemory, clock: Clock) -> None:
+        self.limit_bytes = 0
+        self._limits = limits
+        self._reply_memory = reply_memory
+        self._now = clock.now
+        self._watched: dict[Connection, _Progress] = {}
+
+    def watch(self, connection: Connection) -> None:
+        """Starts following a connection whose allowance is used up, or whose input waits behind unread replies."""
+        if connection not in self._watched:
+            self._watched[connection] = _Progress.of(connection, self._now())
+
+    def tick(self) -> None:
+        stalled = [connection for connection in list(self._watched) if self._review(connection)]
+        if not stalled:
+            return
+        room_bytes = self._make_room(stalled)
+        for connection in stalled:
+            # Those that wait for the node are never disconnected, so they must leave room for the others.
+            own_room_bytes = room_bytes if _waits_for_client(connection) else room_bytes - self.limit_bytes // 2
+            step_bytes = min(STEP_BYTES, own_room_bytes // len(stalled))
+            if step_bytes > 0 and connection.session.authenticated:
+                connection.flow.allow(max(connection.flow.unparsed_bytes, READ_AHEAD_BYTES) + step_bytes)
+                connection.writer.schedule_flush(connection)  # writes may now run behind unread replies
+
+    def _review(self, connection: Connection) -> bool:
+        """Takes back a connection's raised allowance, and returns whether it has made no progress in this tick."""
+        flow = connection.flow
+        flow.allow(READ_AHEAD_BYTES)
+        if connection.session.blocked and flow.unparsed_bytes > self._limits.query_buffer_bytes:
+            log.warning("client_query_buffer_limit", client=connection.session.id, bytes=flow.unparsed_bytes)
+            connection.abort()
+        elif flow.reasons & SUSPECTED and platform.is_reset(connection.fd):
+            connection.abort()
+        if connection.closing or not (flow.has_input or flow.reasons & SUSPECTED):
+            del self._watched[connection]
+            return False
+        before, progress = self._watched[connection], _Progress.of(connection, self._now())
+        self._watched[connection] = progress
+        has_read = progress.acknowledged_bytes > before.acknowledged_bytes
+        has_run = (progress.parsed_bytes, progress.commands) != (before.parsed_bytes, before.commands)
+        is_stalled = not has_read and (connection.is_write_blocked or not has_run)
+        if is_stalled:
+            progress.at = before.at
+        # A close with unread replies is a reset, which overtakes the input. A client without replies never times out.
+        if has_read or connection.is_write_blocked or connection.session.reply_mode == REPLY_OFF:
+            if flow.reasons & SUSPECTED:
+                flow.clear(SUSPECTED)
+                connection.writer.schedule_flush(connection)
+        elif is_stalled and flow.is_unfenced:
+            flow.acknowledged_bytes = progress.acknowledged_bytes
+            flow.pause(SUSPECTED)
+        return is_stalled
+
+    def _make_room(self, stalled: list[Connection]) -> int:
+        """Returns what is left of the limit, after disconnecting clients if the `stalled` ones cannot read on."""
+        room_bytes = self.limit_bytes - sum(map(_held_bytes, self._watched))
+        needed_bytes = PIECE_BYTES * sum(not each.flow.is_reading and _waits_for_client(each) for each in stalled)
+        for connection in sorted(filter(self._may_evict, stalled), key=_held_bytes, reverse=True):
+            if not needed_bytes or room_bytes >= needed_bytes:
+                break
+            held_bytes = _held_bytes(connection)
+            self._reply_memory.evict(connection, held_bytes)
+            room_bytes += held_bytes
+        return room_bytes
+
+    def _may_evict(self, connection: Connection) -> bool:
+        is_long = self._now() >= self._watched[connection].at + STALLED_S
+        return is_long and _waits_for_client(connection) and not connection.session.no_evict
+
+
+def _waits_for_client(connection: Connection) -> bool:
+    """Whether the input waits behind unread replies or a blocking command, which may last forever."""
+    return connection.is_write_blocked or bool(connection.session.blocked)
+
+
+def _held_bytes(connection: Connection) -> int:
+    return connection.flow.unparsed_bytes + connection.unsent_bytes
