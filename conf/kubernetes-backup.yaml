@@ -33,7 +33,7 @@ spec:
       containers:
         # No probes: the archiver retries by itself, and the nodes report the age of the backup.
         - name: archiver
-          image: respkv:0.10.0
+          image: respkv:0.11.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -62,4 +62,4 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-# Generated from the Helm chart in conf/chart; checksum a28716942e50.
+# Generated from the Helm chart in conf/chart; checksum b034adde9760.

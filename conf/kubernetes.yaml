@@ -107,7 +107,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: respkv}
       containers:
         - name: respkv
-          image: respkv:0.10.0
+          image: respkv:0.11.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -218,4 +218,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum 2f7d26bcade3.
+# Generated from the Helm chart in conf/chart; checksum 357cc5c8caef.

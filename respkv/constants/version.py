@@ -2,7 +2,7 @@
 
 from functools import cache
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 REDIS_VERSION = "7.4.0"
 """The Redis version whose commands and options clients can rely on, and the default of `redis-version`."""
 _BYTE = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"

@@ -26,10 +26,8 @@ from tests.support.machines import SCENARIO_S, require, run_isolated
 from tests.support.runbooks import executed_sections, sections
 from tests.support.secure_site import SecureSite
 
-# The lines of the latest release's tutorial that are now defaults.
-RELEASED_TUTORIAL = ("strict-standalone = true", "tls-cluster-port = 7379", 'tls-cluster = "yes"')
 # A cluster is upgraded only once. A plain scenario follows this other way.
-FROM_EARLIER_RELEASES = {"From 0.8.0 or earlier"}
+FROM_EARLIER_RELEASES = {"From 0.9.0 or earlier"}
 # This runbook needs the tutorial's CA. `replace_and_regain_access` follows it on that cluster, with TLS and users.
 WITH_TUTORIAL_CA = {"Add a node with TLS"}
 # These need a second server, outside the cluster. The plain scenarios follow them.
@@ -54,9 +52,7 @@ def configure(site: SecureSite, name: str, pair: str) -> None:
 def found_and_upgrade(site: SecureSite) -> None:
     site.configure_founders()
     for name in FOUNDERS.split():
-        for line in RELEASED_TUTORIAL:
-            site.run(name, f"sed -i '1i {line}' /etc/respkv/respkv.toml")
-        site.run(name, "pip install /usr/src/respkv-0.9.0; systemctl start respkv")
+        site.run(name, "pip install /usr/src/respkv-0.10.0; systemctl start respkv")
     site.members = FOUNDERS.split()
     site["n1"].write_keys()
     site.follow("Upgrade the nodes")
@@ -203,5 +199,5 @@ def test_every_runbook_is_in_the_secure_scenario() -> None:
 def test_a_cluster_with_tls_and_users_goes_through_every_runbook(tmp_path: Path) -> None:
     require("bash", "openssl")
     pytest.importorskip("rocksdict")
-    LATEST.program(tmp_path / "src/respkv-0.9.0")
+    LATEST.program(tmp_path / "src/respkv-0.10.0")
     run_isolated(every_runbook, tmp_path, TIMEOUT_S)

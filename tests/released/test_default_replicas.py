@@ -6,19 +6,21 @@ import re
 from pathlib import Path
 
 from tests.crash.harness.directories import lose_everything
-from tests.released.version import CURRENT, Program, restart
+from tests.released.version import CURRENT, RELEASES, Program, restart, restart_all
 from tests.support.cluster import running_cluster, wait_until
 
 
 def test_a_cluster_with_one_replica_is_upgraded_refilled_and_rolled_back(released: Program, tmp_path: Path) -> None:
+    founder = RELEASES["0.9.0"].program(tmp_path / "founder")
     with running_cluster(tmp_path / "data", shards=1, start=False) as nodes:
         for node in nodes.nodes:
             file = node.directory / "respkv.toml"
             file.write_text(re.sub(r"(?m)^replicas = .*\n", "", file.read_text()))
-            released.run(node)
+            founder.run(node)
         nodes.start()
         holder, emptied, _ = nodes.nodes
         holder.call("SET", "key", "value")
+        restart_all(nodes, released)
         restart(nodes, holder, CURRENT)
         assert "keeps one replica of each shard" in holder.log().rpartition("node_stopped")[2]
 

@@ -1,4 +1,4 @@
-"""Nodes of the releases before the latest are refused, with the remedy."""
+"""Nodes below the oldest protocol revision are refused, with the remedy."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from tests.released.checks import assert_holds, change
-from tests.released.version import CURRENT, VERSIONS, cluster, restart
+from tests.released.version import CURRENT, RELEASES, cluster, restart
 from tests.support.cluster import NodeProcess, wait_until
 
 REFUSAL = "node {} runs a release before 0.9.0: upgrade all nodes to 0.9.0 first, or stop all nodes"
@@ -17,7 +17,7 @@ def members(node: NodeProcess) -> list[str]:
 
 
 def test_a_link_and_a_join_request_are_refused_and_the_cluster_keeps_serving(tmp_path: Path) -> None:
-    version = VERSIONS[-2]
+    version = RELEASES["0.8.0"]
     earlier = version.program(tmp_path / "program")
     with cluster(version.unpack("cluster", tmp_path), start=False) as nodes:
         first, second, old = nodes.nodes

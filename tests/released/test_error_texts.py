@@ -8,7 +8,7 @@ from respkv.replies.reply import RespError
 from respkv.shard.protocol.cross_shard import asks_for_coordinator, unavailable_cause
 from respkv.shard.protocol.runs import QUERY_RUNNING
 
-# As 0.9.0 sends them, with `x` for each variable part.
+# As the latest release sends them, with `x` for each variable part.
 RELEASED = {
     "UNKNOWN_COMMAND": "unknown command x",
     "UNKNOWN_SUBCOMMAND": "unknown subcommand 'x'. Try x HELP.",

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.crash.harness.directories import keys, lose_everything, write
-from tests.released.version import CURRENT, Program, restart
+from tests.released.version import CURRENT, RELEASES, Program, restart, restart_all
 from tests.support.certificates import Authority
 from tests.support.cluster import TLS_PORT_OFFSET, running_cluster, wait_until
 
 
 def test_a_tls_port_does_not_cut_a_node_off_from_plaintext_peers(released: Program, tmp_path: Path) -> None:
     options = Authority(tmp_path).node_options()
-    with running_cluster(tmp_path / "data", shards=1, start=False, **options) as nodes:
+    with running_cluster(tmp_path / "data", shards=1, start=False, TLS_CLUSTER="no", **options) as nodes:
         for node in nodes.nodes:
             node.options["TLS_PORT"] = str(node.port + TLS_PORT_OFFSET)
             released.run(node)
@@ -23,6 +23,7 @@ def test_a_tls_port_does_not_cut_a_node_off_from_plaintext_peers(released: Progr
         write(first, "key")
         assert first.stop() == 0
         CURRENT.run(first)
+        del first.options["TLS_CLUSTER"]
         assert 'tls-cluster = "optional"' in first.startup_error()
         for node in nodes.nodes:
             node.options["TLS_CLUSTER"] = "optional"
@@ -51,16 +52,18 @@ def test_a_node_may_drop_the_option_if_its_peers_use_tls(released: Program, tmp_
 
 
 def test_a_guessable_secret_keeps_its_cluster_running_until_it_is_rotated(released: Program, tmp_path: Path) -> None:
+    founder = RELEASES["0.9.0"].program(tmp_path / "founder")  # later releases found no cluster with such a secret
     with running_cluster(tmp_path / "data", shards=1, start=False) as nodes:
         secrets = tmp_path / "secret"
         secrets.write_text("1234")
         for node in nodes.nodes:
             file = node.directory / "respkv.toml"
             file.write_text(file.read_text().replace(f'secret = "{nodes.secret}"', f'secret-file = "{secrets}"'))
-            released.run(node)
+            founder.run(node)
         nodes.start()
         first, second, third = nodes.nodes
         write(first, "key")
+        restart_all(nodes, released)
         restart(nodes, first, CURRENT)
         assert first.info()["secret_mistakes"] == "cluster.secret/short"
 
