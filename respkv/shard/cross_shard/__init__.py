@@ -38,6 +38,7 @@ that has arrived.
 | `copies`      | measures, exports and temporarily stores keys for another shard               |
 | `coordinator` | begins and ends rounds, and tracks which shards can take part                 |
 | `round`       | one round on the coordinator: its requests, responses and timeouts            |
+| `samples`     | decides when a merged pipeline waits for the participants, to time them       |
 | `pacer`       | delays the next round until the previous one is settled, for larger batches   |
 | `exclusive`   | executes a transaction in a round of its own, for the handover of slots       |
 | `participant` | executes, prepares and settles the rounds of one shard                        |

@@ -46,6 +46,7 @@ class UnitRunner:
         execute: Callable[[Iterable[list[bytes]]], list[T]],
         end_unit: Callable[[int], None],
         delegate: Callable[[list[bytes]], T | None] = lambda _command: None,
+        await_others: Callable[[], None] = lambda: None,
     ) -> list[T]:
         """Returns a result for each command of `transaction` that has run. After `slow_run_s`, no further unit does.
 
@@ -54,14 +55,20 @@ class UnitRunner:
             execute: executes a unit, and returns a result for each command.
             end_unit: is called after each unit, with the number of commands so far.
             delegate: may pass a unit of one command to another shard, which then times it, and return its result.
+            await_others: is called between units, and may wait for other shards, so that their time counts too.
         """
         db, remaining, results = self._db, iter(commands), list[T]()
-        after = self._worked_until()
-        until = after + db.tunables.slow_run_s
+        until = self._worked_until() + db.tunables.slow_run_s
         if db.observer is not None:  # each command has its own NOLOOP mark, which a blocked client's must not inherit
             db.observer.writer = b""
         self._serve_blocked()  # the coordinator asks for that with an empty pipeline
         for index, size in enumerate(transaction.unit_sizes or repeat(1, len(transaction.commands))):
+            may_stop = index > 0 and transaction.unit_sizes is not None
+            if may_stop:
+                await_others()
+            began_at = self._worked_until()
+            if may_stop and began_at > until:
+                break
             unit: Iterable[list[bytes]] = [next(remaining)] if size == 1 else islice(remaining, size)
             if isinstance(unit, list) and (delegated := delegate(unit[0])) is not None:
                 results.append(delegated)
@@ -73,12 +80,9 @@ class UnitRunner:
                 raise Ended(aborted_at(index, aborted.reply)) from None
             end_unit(len(results))
             self._serve_blocked()
-            before, after = after, self._worked_until()
-            if after - before >= self._slow_s():
+            if (took_s := self._worked_until() - began_at) >= self._slow_s():
                 own = transaction.commands[len(results) - size : len(results)]
-                self._on_slow(own[0] if size == 1 else exec_args([], own), after - before)
-            if after > until and transaction.unit_sizes:
-                break
+                self._on_slow(own[0] if size == 1 else exec_args([], own), took_s)
         return results
 
     def _serve_blocked(self) -> None:
