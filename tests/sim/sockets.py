@@ -68,6 +68,7 @@ class _FlowControlledTransport(Transport):
         self._loop = client.node.loop
         self._input: deque[bytes] = deque()  # an empty chunk is the client's FIN
         self._is_reading = True
+        self.is_orphaned = False  # the client has closed its socket, so any output causes a reset
         self.unsent: bytearray | None = None  # not None while the client does not read
         self._high_bytes = 0
         self._discarded = client.discarded
@@ -100,6 +101,10 @@ class _FlowControlledTransport(Transport):
     def write(self, data: bytes) -> None:
         if self.closed:
             self._discarded += data
+            return
+        if self.is_orphaned and data:
+            self._discarded += data
+            self._loop.call_later(2 * LATENCY_S, self.abort)
             return
         if self.unsent is None:
             super().write(data)
@@ -215,11 +220,21 @@ class Socket:
         """Leaves all further output in the server's write buffer, as if the kernel's buffers were full."""
         self._transport.hold_output()
 
+    def read_some(self, size: int) -> None:
+        """Takes a little of the output that has accumulated since `stop_reading`."""
+        self.receive(self._transport.unsent[:size])
+        del self._transport.unsent[:size]
+
     def resume_reading(self) -> None:
         self._at_server(self._transport.release_output)
 
     def shutdown(self, _how: int) -> None:
         self._at_server(partial(self._transport.arrive, b""))
+
+    def close_quietly(self) -> None:
+        """Closes as a client without unread replies does: its FIN follows its input, and a reply causes a reset."""
+        self._transport.is_orphaned = True
+        self.shutdown(0)
 
     def close(self) -> None:
         """Resets the connection once the server has received what was sent."""

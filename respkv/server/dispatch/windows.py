@@ -166,6 +166,9 @@ class Windows:
                     self._start(connection)
 
     def _start(self, connection: Connection) -> None:
+        if backlog := connection.flow.backlog:
+            cost_s = self.waiting[connection].line.costs[connection]
+            self._budget.stats.served_s[backlog[len(backlog) // 2][0], connection] += cost_s
         self._starting = connection, self._leave(connection)
         try:
             connection.resume(YIELDED)

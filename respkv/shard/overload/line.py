@@ -5,7 +5,8 @@ its order of arrival, and less work sooner.
 
 In a long line, each request would then start just before its client gives up. So once clients have departed, those
 that have waited for a third as long as they did go to the back, unless another line has served a part of their
-request. Every `OLDEST_EVERY`-th turn serves the oldest senders regardless, so that a patient one is not starved.
+request. Every `OLDEST_EVERY`-th turn serves the oldest senders, so that a patient one is not starved, but those
+that are about to give up last.
 """
 
 from __future__ import annotations
