@@ -35,6 +35,23 @@ def test_a_pipeline_is_executed_although_its_client_closes_without_reading(wire:
     assert wire("GETDEL unread") == b"20"
 
 
+@pytest.mark.parametrize("padding", [0, 10, 300])
+def test_a_close_behind_unread_input_overwrites_no_later_write(wire: Wire, port: int, padding: int) -> None:
+    """UNSUBSCRIBE makes the closed connection's later commands wait for a write, which waits for the script."""
+    with Wire(port) as script, Wire(port) as new:
+        script.send([b"EVAL", b"while true do end", b"0"])
+        wait_until(lambda: "cmd=eval" in str(wire("CLIENT LIST")))
+        with Wire(port) as old:
+            client_id = old("CLIENT ID")
+            old.send("SET earlier 1", "UNSUBSCRIBE", "SET order pending", *[[b"SET", b"pad", bytes(100_000)]] * padding)
+        wire("PING")
+        new.send("SET order paid")
+        wait_until(lambda: wire("SCRIPT KILL") == b"OK")
+        assert new.reply() == b"OK"
+    wait_until(lambda: not wire(f"CLIENT LIST ID {client_id}"), "the client is removed")
+    assert wire("GET order") == b"paid"
+
+
 def test_replies_of_every_kind_and_size_keep_command_order(wire: Wire, port: int) -> None:
     """Unpipelined commands, large values and pipelines use different reply paths."""
     long = b"v" * (3 << 20)

@@ -15,7 +15,6 @@ once their own behavior has stalled them for `STALLED_S`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 import structlog
@@ -31,24 +30,47 @@ from respkv.system.clock import Clock
 log = structlog.get_logger()
 
 STEP_BYTES: Final = 8 << 20
-"""It is small enough that a slow reader, whose progress shows only now and then, takes little of the limit."""
+"""It is small enough that a slow reader takes little of the limit before its progress first shows."""
 STALLED_S: Final = 5.0
 
 
-@dataclass(slots=True)
 class _Progress:
-    """A connection's counters at the last tick, and when they last showed progress."""
+    """Follows one connection from tick to tick.
 
-    acknowledged_bytes: int
-    parsed_bytes: int
-    commands: int
-    at: float
+    Attributes:
+        acknowledged_bytes: the output that the client's TCP has acknowledged.
+        has_read: that has grown in the last tick.
+        idle_s: how long the connection has made no progress; 0 if it has in the last tick.
+        pause_s: the longest time after which the client has gone on reading.
+    """
 
-    @classmethod
-    def of(cls, connection: Connection, now: float) -> _Progress:
-        session = connection.session
+    def __init__(self, connection: Connection, now: float) -> None:
+        self._connection, self._at = connection, now
+        self.acknowledged_bytes, self._position = self._measure()
+        self.has_read = False
+        self.idle_s = self.pause_s = 0.0
+
+    def _measure(self) -> tuple[int, int]:
+        """Returns the acknowledged output, and a number that grows whenever input is parsed or executed."""
+        connection, session = self._connection, self._connection.session
         acknowledged = session.sent_bytes - connection.unsent_bytes - platform.unacknowledged_bytes(connection.fd)
-        return cls(acknowledged, session.received_bytes - connection.flow.unparsed_bytes, session.commands, now)
+        return acknowledged, session.received_bytes - connection.flow.unparsed_bytes + session.commands
+
+    def update(self, now: float) -> None:
+        acknowledged_bytes, position = self._measure()
+        self.has_read, has_run = acknowledged_bytes > self.acknowledged_bytes, position > self._position
+        self.acknowledged_bytes, self._position = acknowledged_bytes, position
+        is_write_blocked = self._connection.is_write_blocked
+        if self.has_read and is_write_blocked:
+            self.pause_s = max(self.pause_s, self.idle_s)
+        if self.has_read or (has_run and not is_write_blocked):
+            self._at = now
+        self.idle_s = now - self._at
+
+    @property
+    def is_stalled(self) -> bool:
+        """TCP shows a slow reader's progress only now and then, so its usual pauses do not count."""
+        return self.idle_s > (2 * self.pause_s if self._connection.is_write_blocked else 0)
 
 
 class ReadAhead:
@@ -64,7 +86,7 @@ class ReadAhead:
     def watch(self, connection: Connection) -> None:
         """Starts following a connection whose allowance is used up, or whose input waits behind unread replies."""
         if connection not in self._watched:
-            self._watched[connection] = _Progress.of(connection, self._now())
+            self._watched[connection] = _Progress(connection, self._now())
 
     def tick(self) -> None:
         stalled = [connection for connection in list(self._watched) if self._review(connection)]
@@ -80,33 +102,28 @@ class ReadAhead:
                 connection.writer.schedule_flush(connection)  # writes may now run behind unread replies
 
     def _review(self, connection: Connection) -> bool:
-        """Takes back a connection's raised allowance, and returns whether it has made no progress in this tick."""
+        """Takes back a connection's raised allowance, and returns whether it is stalled."""
         flow = connection.flow
         flow.allow(READ_AHEAD_BYTES)
         if connection.session.blocked and flow.unparsed_bytes > self._limits.query_buffer_bytes:
             log.warning("client_query_buffer_limit", client=connection.session.id, bytes=flow.unparsed_bytes)
             connection.abort()
-        elif flow.reasons & SUSPECTED and platform.is_reset(connection.fd):
-            connection.abort()
+        elif flow.reasons & SUSPECTED:
+            connection.abort_if_reset()
         if connection.closing or not (flow.has_input or flow.reasons & SUSPECTED):
             del self._watched[connection]
             return False
-        before, progress = self._watched[connection], _Progress.of(connection, self._now())
-        self._watched[connection] = progress
-        has_read = progress.acknowledged_bytes > before.acknowledged_bytes
-        has_run = (progress.parsed_bytes, progress.commands) != (before.parsed_bytes, before.commands)
-        is_stalled = not has_read and (connection.is_write_blocked or not has_run)
-        if is_stalled:
-            progress.at = before.at
+        progress = self._watched[connection]
+        progress.update(self._now())
         # A close with unread replies is a reset, which overtakes the input. A client without replies never times out.
-        if has_read or connection.is_write_blocked or connection.session.reply_mode == REPLY_OFF:
+        if progress.has_read or connection.is_write_blocked or connection.session.reply_mode == REPLY_OFF:
             if flow.reasons & SUSPECTED:
                 flow.clear(SUSPECTED)
                 connection.writer.schedule_flush(connection)
-        elif is_stalled and flow.is_unfenced:
+        elif progress.is_stalled and flow.is_unfenced:
             flow.acknowledged_bytes = progress.acknowledged_bytes
             flow.pause(SUSPECTED)
-        return is_stalled
+        return progress.is_stalled
 
     def _make_room(self, stalled: list[Connection]) -> int:
         """Returns what is left of the limit, after disconnecting clients if the `stalled` ones cannot read on."""
@@ -121,7 +138,7 @@ class ReadAhead:
         return room_bytes
 
     def _may_evict(self, connection: Connection) -> bool:
-        is_long = self._now() >= self._watched[connection].at + STALLED_S
+        is_long = self._watched[connection].idle_s >= STALLED_S
         return is_long and _waits_for_client(connection) and not connection.session.no_evict
 
 
