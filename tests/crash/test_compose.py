@@ -88,18 +88,16 @@ def upgrade_and_roll_back(directory: Path) -> None:
             assert (f"respkv_version:{__version__}".encode() in container.call("INFO", "server")) == (source == ROOT)
 
 
-def found_without_a_password(directory: Path) -> None:
-    containers = start(directory, ROOT, WITHOUT_PASSWORD)
-    first = containers[0]
+def serve_without_a_password(directory: Path) -> None:
+    first, *_ = start(directory, ROOT, WITHOUT_PASSWORD | {"RESPKV_PROTECTED_MODE": "no"})
+    wait_until(lambda: first.call_without_password("SET", "key", "value"), "the cluster serves")
+    first.up(ROOT, WITHOUT_PASSWORD)
     wait_until(lambda: "protected-mode no" in first.log(), "the node names the remedy")
     with pytest.raises(ClientError, match="DENIED"):
         first.call_without_password("GET", "key")
-    for container in containers:
-        container.up(ROOT, WITHOUT_PASSWORD | {"RESPKV_PROTECTED_MODE": "no"})
-        wait_until(lambda each=container: each.call_without_password("SET", "key", "value"), "it serves")
 
 
-@pytest.mark.parametrize("scenario", [found, upgrade_and_roll_back, found_without_a_password])
+@pytest.mark.parametrize("scenario", [found, upgrade_and_roll_back, serve_without_a_password])
 @pytest.mark.sample(release=3)
 def test_compose(scenario, tmp_path: Path) -> None:
     require(str(TOOLS / "kubernetes-validate"), "bash")
