@@ -52,6 +52,17 @@ def test_a_close_behind_unread_input_overwrites_no_later_write(wire: Wire, port:
     assert wire("GET order") == b"paid"
 
 
+@pytest.mark.slow
+def test_a_loader_without_replies_loses_nothing_by_closing_a_unix_socket(tmp_path: Path) -> None:
+    path = tmp_path / "socket"
+    with respkv(tmp_path / "data", "--unixsocket", str(path)) as port, Wire(port) as wire:
+        wait_until(path.exists)
+        with socket.socket(socket.AF_UNIX) as loader:
+            loader.connect(str(path))
+            loader.sendall(pack("CLIENT", "REPLY", "OFF") + pack("RPUSH", "jobs", bytes(200)) * 10_000)
+        wait_until(lambda: wire("LLEN jobs") == 10_000, "all commands have run")
+
+
 def test_replies_of_every_kind_and_size_keep_command_order(wire: Wire, port: int) -> None:
     """Unpipelined commands, large values and pipelines use different reply paths."""
     long = b"v" * (3 << 20)

@@ -26,9 +26,10 @@ WRITE_BLOCKED: Final = 1 << 2
 BUSY: Final = 1 << 3
 """The client has input waiting or too much in flight."""
 SUSPECTED: Final = 1 << 4
-"""The client may have left unnoticed, so it must acknowledge a reply before its pipeline continues."""
+"""The client is suspected of having left unnoticed, so a reply must reach it before its pipeline continues."""
 
 BURST_COMMANDS: Final = 512
+BURSTS_IN_FLIGHT_MAX: Final = 2  # per client
 READ_AHEAD_BYTES: Final = 256 << 10
 """The usual allowance. It is also the most input that is parsed at once, for the fence of a client that has left."""
 PIECE_BYTES: Final = 128 << 10  # a piece ends with the socket read that reaches this size
@@ -74,7 +75,10 @@ class FlowControl:
 
     @property
     def is_unfenced(self) -> bool:
-        """Whether a close could be unnoticed behind the waiting input, or has left some of it without a fence."""
+        """Whether some input would run without a fence if the client had left.
+
+        Before the input ends, that is so if reading may have stopped. Afterwards, it is whatever was too much to parse.
+        """
         return self.unparsed_bytes >= (READ_AHEAD_BYTES if self.transport is not None else 1)
 
     def estimate_commands(self) -> int:

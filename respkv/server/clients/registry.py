@@ -36,7 +36,7 @@ class ClientRegistry(Mapping[int, Connection]):
 
     Args:
         message_bytes: returns the size of a client's unsent push messages.
-        read_ahead: follows a paused client that may need a larger allowance.
+        watch_input: follows a paused client that may need a larger allowance.
         on_departure: handles a client that has closed its side while it has unfinished commands.
         on_unsubscribe: ends a client's subscriptions, tracking and monitoring.
         on_remove: releases the other resources of a client that has disconnected.
@@ -56,7 +56,7 @@ class ClientRegistry(Mapping[int, Connection]):
         message_bytes: Callable[[Connection], int],
         clock: Clock,
         *,
-        read_ahead: Callable[[Connection], None],
+        watch_input: Callable[[Connection], None],
         on_departure: Callable[[Connection], None],
         on_unsubscribe: Callable[[Connection], None],
         on_remove: Callable[[Connection], None],
@@ -64,7 +64,7 @@ class ClientRegistry(Mapping[int, Connection]):
     ) -> None:
         self.clock = clock
         self.slow_path_reasons = self.in_cluster_view = 0
-        self.read_ahead = read_ahead
+        self.watch_input = watch_input
         self._on_departure = on_departure
         self._on_unsubscribe = on_unsubscribe
         self._on_remove = on_remove
@@ -115,7 +115,7 @@ class ClientRegistry(Mapping[int, Connection]):
 
     def end_input(self, connection: Connection) -> None:
         """Handles a client that has closed its side, or whose connection is lost."""
-        if connection.reply_queue or connection.flow.backlog:
+        if connection.reply_queue or connection.flow.has_input:
             self._on_departure(connection)
 
     def unsubscribe(self, connection: Connection) -> None:

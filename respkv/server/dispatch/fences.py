@@ -42,7 +42,7 @@ from respkv.server.dispatch.unfinished_writes import (
     wildcard_of,
     writing_batches,
 )
-from respkv.server.limits.client_line import ClientLine
+from respkv.server.limits.client_line import ClientLine, drop_waiting
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
@@ -246,11 +246,11 @@ class Fences:
 
     def tick(self) -> None:
         """Drops the held commands of departed clients while too many wait."""
-        for connection in self._held:
+        for connection in self._held:  # its backlog was not known when it joined
             self._held_line.join(connection, len(connection.flow.backlog))
         for connection in self._held_line.tick():
-            connection.drop_later_commands()
-            self._resume(self._release(connection))
+            self._release(connection)
+            drop_waiting(connection, HELD)
 
     def _release(self, connection: Connection) -> _Wait:
         self._held_line.leave(connection)

@@ -21,7 +21,7 @@ from respkv.replies.reply import Reply, RespError
 from respkv.server.clients.batches import commands_of
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import QueuedReplies
-from respkv.server.session.session import Session
+from respkv.server.session.session import REPLY_OFF, Session
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batching import splitting
 from respkv.shard.pipeline.batching.batcher import ClientBatch
@@ -57,7 +57,7 @@ class Departure:
     def is_unfinished(self, now: float, renamed: Renamed) -> bool:
         connection = self.connection
         may_continue = now < self.deadline or not (connection.is_write_blocked or connection.session.blocked)
-        if connection.flow.backlog and may_continue and not connection.drops_commands:
+        if connection.flow.has_input and may_continue and not connection.drops_commands:
             return True
         return any(batch.pending for batch in self.batches) or bool(writing_batches(connection, renamed))
 
@@ -110,6 +110,8 @@ def unfinished_keys(connection: Connection, renamed: Renamed) -> set[Key]:
     """Returns the keys that a connection writes in its pending batches and its backlog."""
     backlog, transaction = [] if connection.drops_commands else connection.flow.backlog, connection.session.transaction
     keys = written_keys(backlog, renamed, has_multi=transaction is not None)
+    if connection.flow.unparsed_bytes and connection.session.reply_mode == REPLY_OFF:  # no reset will stop that input
+        keys.add(Wildcard.ALL)
     if backlog and transaction is not None:
         keys |= written_keys((each.args for each in transaction.requests), {}, has_multi=True)
     pending = (each for each in connection.reply_queue if each.pending)

@@ -17,9 +17,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from respkv.server.clients.connection import Connection
-from respkv.server.clients.flow_control import BURST_COMMANDS, BUSY, HELD, YIELDED
+from respkv.server.clients.flow_control import BURST_COMMANDS, BURSTS_IN_FLIGHT_MAX, BUSY, HELD, YIELDED
+from respkv.server.clients.slow_path import PAUSED
 from respkv.server.dispatch.batched.keyed import KeyedCommand
-from respkv.server.limits.client_line import ClientLine
+from respkv.server.limits.client_line import ClientLine, drop_waiting
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
 from respkv.shard.overload.budget import Budget
@@ -32,10 +33,11 @@ WINDOW_MIN: Final = 2048  # so that a burst on an idle node starts at once
 OVERLOADED_WINDOW_MIN: Final = 512
 WINDOW_MAX: Final = 32_000
 ADMITTED_S: Final = 0.3
-"""After this time a pipeline leaves its room to others if it is long, or waits in another line, as for an index."""
+"""After this time a pipeline leaves its room to others if it is long, or waits for anything else, such as an index."""
 _SAMPLES: Final = 4  # of a pipeline's commands; a wrong guess only makes it wait in another window
-_BEGUN_COUNT: Final = 64
-_IN_FLIGHT_MAX: Final = 2 * BURST_COMMANDS  # of one client
+_BEGUN_COUNT: Final = 64  # ahead of long pipelines, but behind a typical short one
+_AGING: Final = 0.005  # of `fastest_s`, in seconds per second
+_IN_FLIGHT_MAX: Final = BURSTS_IN_FLIGHT_MAX * BURST_COMMANDS
 
 _Target = tuple[ShardHandle | None, bool, bool]
 """The only shard of a pipeline or None for several, whether it writes, and whether it is costly."""
@@ -56,7 +58,7 @@ class _Window:
 
     def resize(self, elapsed_s: float) -> None:
         size = int(self.finished * (self.fastest_s + QUEUE_S) / max(elapsed_s, QUEUE_S))
-        self.fastest_s = min(self.fastest_s + elapsed_s / 200, _FASTEST_S_MAX)  # a more distant node may lead by now
+        self.fastest_s = min(self.fastest_s + _AGING * elapsed_s, _FASTEST_S_MAX)  # a more distant node may lead by now
         least = OVERLOADED_WINDOW_MIN if self.line.is_overloaded else WINDOW_MIN
         self.size, self.finished = min(max((self.size + size) // 2, least), WINDOW_MAX), 0
 
@@ -98,7 +100,7 @@ class Windows:
 
     def admit(self, connection: Connection, commands: list[list[bytes]]) -> bool:
         """Returns whether the client's next `commands` may run. If not, the connection is paused until they may."""
-        if connection in self._admitted:
+        if connection in self._admitted or connection.slow_path_reasons & PAUSED:  # a paused one returns afterwards
             return True
         if self._starting is not None and self._starting[0] is connection:
             window = self._starting[1]
@@ -115,7 +117,7 @@ class Windows:
 
     def holds(self, connection: Connection, head: list[list[bytes]], count: int) -> bool:
         """Pauses an idle connection and returns True if about `count` commands, which begin with `head`, must wait."""
-        if len(head) < PIPELINE_COMMANDS_MIN or connection in self._admitted:
+        if len(head) < PIPELINE_COMMANDS_MIN or connection in self._admitted or connection.slow_path_reasons & PAUSED:
             return False
         if (target := self._target_of(head)) is None or self._windows[target].is_open:
             return False
@@ -189,9 +191,7 @@ class Windows:
 
     def _drop(self, connection: Connection) -> None:
         self._leave(connection)
-        connection.drop_later_commands()
-        connection.flow.clear(YIELDED)
-        connection.writer.schedule_flush(connection)
+        drop_waiting(connection, YIELDED)
 
     def tick(self) -> None:
         now = self._now()
@@ -213,7 +213,7 @@ class Windows:
             return
         if now < connection.session.last_at + ADMITTED_S / 2:
             self._finish(connection, now)
-        elif any(connection in line.since for line in self._budget.stats.lines):
+        elif not connection.reply_queue or any(connection in line.since for line in self._budget.stats.lines):
             admission.window.in_flight -= self._admitted.pop(connection).weight
 
     def _time_out(self, window: _Window, now: float) -> None:

@@ -33,6 +33,7 @@ class ClientLine:
         return self._line.is_overloaded
 
     def join(self, connection: Connection, commands: int) -> None:
+        """Adds a connection that has this many commands, or updates their number."""
         if not self.costs:
             self.progress_at = self._now()
         self.costs[connection] = commands * CHEAP_S
@@ -57,3 +58,10 @@ class ClientLine:
         elif self.costs:
             self._line.observe(self.costs)
         return self.departed(self.costs)
+
+
+def drop_waiting(connection: Connection, reason: int) -> None:
+    """Ends the pause `reason` of a connection that has left its line, and answers its commands with an error."""
+    connection.drop_later_commands()
+    connection.flow.clear(reason)
+    connection.writer.schedule_flush(connection)

@@ -7,7 +7,9 @@ loader or a slow reader to its pace. In each tick in which it makes none, it may
 - If it waits for the node, the client may have given up, and its close cannot arrive until the input before it is read.
 
 In the second case, another write may have been acknowledged since such a close, without a fence. The connection is
-therefore `SUSPECTED` until its client has acknowledged a reply; a closed socket answers with a reset instead.
+therefore `SUSPECTED` until a reply has reached its client; a closed socket answers with a reset instead. A client with
+unread replies needs no such test, because its close is a reset, which overtakes its input. One with CLIENT REPLY OFF
+cannot be tested, and gets a fence on all keys once its close arrives.
 
 All connections share one limit. At that limit reading stops, and the clients with the most input are disconnected
 once their own behavior has stalled them for `STALLED_S`.
@@ -39,38 +41,40 @@ class _Progress:
 
     Attributes:
         acknowledged_bytes: the output that the client's TCP has acknowledged.
-        has_read: that has grown in the last tick.
+        is_listening: in the last tick the client has taken output, or has left some unread without a reset.
         idle_s: how long the connection has made no progress; 0 if it has in the last tick.
-        pause_s: the longest time after which the client has gone on reading.
     """
 
     def __init__(self, connection: Connection, now: float) -> None:
         self._connection, self._at = connection, now
-        self.acknowledged_bytes, self._position = self._measure()
-        self.has_read = False
-        self.idle_s = self.pause_s = 0.0
+        self.acknowledged_bytes, self._outstanding_bytes, self._position = self._measure()
+        self.is_listening = False
+        self.idle_s = 0.0
+        self._gap_s = 0.0  # the longest time after which the client has gone on reading
 
-    def _measure(self) -> tuple[int, int]:
-        """Returns the acknowledged output, and a number that grows whenever input is parsed or executed."""
+    def _measure(self) -> tuple[int, int, int]:
+        """Returns the acknowledged output, the rest, and a number that grows whenever input is parsed or executed."""
         connection, session = self._connection, self._connection.session
-        acknowledged = session.sent_bytes - connection.unsent_bytes - platform.unacknowledged_bytes(connection.fd)
-        return acknowledged, session.received_bytes - connection.flow.unparsed_bytes + session.commands
+        outstanding = connection.unsent_bytes + platform.unacknowledged_bytes(connection.fd)
+        position = session.received_bytes - connection.flow.unparsed_bytes + session.commands
+        return session.sent_bytes - outstanding, outstanding, position
 
     def update(self, now: float) -> None:
-        acknowledged_bytes, position = self._measure()
-        self.has_read, has_run = acknowledged_bytes > self.acknowledged_bytes, position > self._position
-        self.acknowledged_bytes, self._position = acknowledged_bytes, position
+        acknowledged, outstanding, position = self._measure()
+        has_read, has_run = acknowledged > self.acknowledged_bytes, position > self._position
+        self.is_listening = has_read or min(outstanding, self._outstanding_bytes) > 0
+        self.acknowledged_bytes, self._outstanding_bytes, self._position = acknowledged, outstanding, position
         is_write_blocked = self._connection.is_write_blocked
-        if self.has_read and is_write_blocked:
-            self.pause_s = max(self.pause_s, self.idle_s)
-        if self.has_read or (has_run and not is_write_blocked):
+        if has_read and is_write_blocked:
+            self._gap_s = max(self._gap_s, self.idle_s)
+        if has_read or (has_run and not is_write_blocked):
             self._at = now
         self.idle_s = now - self._at
 
     @property
     def is_stalled(self) -> bool:
-        """TCP shows a slow reader's progress only now and then, so its usual pauses do not count."""
-        return self.idle_s > (2 * self.pause_s if self._connection.is_write_blocked else 0)
+        """TCP shows a slow reader's progress only now and then, so its usual gaps do not count."""
+        return self.idle_s > (2 * self._gap_s if self._connection.is_write_blocked else 0)
 
 
 class ReadAhead:
@@ -97,7 +101,7 @@ class ReadAhead:
             # Those that wait for the node are never disconnected, so they must leave room for the others.
             own_room_bytes = room_bytes if _waits_for_client(connection) else room_bytes - self.limit_bytes // 2
             step_bytes = min(STEP_BYTES, own_room_bytes // len(stalled))
-            if step_bytes > 0 and connection.session.authenticated:
+            if step_bytes > 0 and _may_read_on(connection):
                 connection.flow.allow(max(connection.flow.unparsed_bytes, READ_AHEAD_BYTES) + step_bytes)
                 connection.writer.schedule_flush(connection)  # writes may now run behind unread replies
 
@@ -115,8 +119,7 @@ class ReadAhead:
             return False
         progress = self._watched[connection]
         progress.update(self._now())
-        # A close with unread replies is a reset, which overtakes the input. A client without replies never times out.
-        if progress.has_read or connection.is_write_blocked or connection.session.reply_mode == REPLY_OFF:
+        if progress.is_listening or connection.is_write_blocked or connection.session.reply_mode == REPLY_OFF:
             if flow.reasons & SUSPECTED:
                 flow.clear(SUSPECTED)
                 connection.writer.schedule_flush(connection)
@@ -140,6 +143,12 @@ class ReadAhead:
     def _may_evict(self, connection: Connection) -> bool:
         is_long = self._watched[connection].idle_s >= STALLED_S
         return is_long and _waits_for_client(connection) and not connection.session.no_evict
+
+
+def _may_read_on(connection: Connection) -> bool:
+    """With CLIENT REPLY OFF, all writes of the node may have to wait for the input, so it must stay short."""
+    is_short = connection.session.reply_mode != REPLY_OFF or connection.flow.unparsed_bytes < STEP_BYTES
+    return connection.session.authenticated and (is_short or _waits_for_client(connection))
 
 
 def _waits_for_client(connection: Connection) -> bool:

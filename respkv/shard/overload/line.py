@@ -93,7 +93,10 @@ class Line:
         return timely + sorted(late, key=since.__getitem__, reverse=True)
 
     def _is_about_to_leave(self, sender: Any) -> bool:
-        """Whether a sender is near the end of the others' patience. Serving it would probably be in vain."""
+        """Whether a sender is near the end of the others' patience. Serving it would probably be in vain.
+
+        One that has stayed well beyond that time is patient.
+        """
         return self.is_overloaded and 1 / 2 < (self._now() - self.since[sender]) / self._patience_s < 4 / 3
 
     def observe(self, costs: Mapping[Any, float]) -> None:

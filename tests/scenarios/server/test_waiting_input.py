@@ -157,6 +157,19 @@ def test_a_client_without_replies_loses_nothing_behind_much_input():
         send_singly(client, f"RPUSH jobs {VALUE}", 30)
         client.socket.close_quietly()
         sim.run(0.3)
+        later = sim.send("a", "RPUSH jobs last")
+        commits.release()
+        assert later.outcome() == 31
+
+
+def test_a_stall_does_not_stop_a_client_whose_few_replies_are_unread():
+    with Sim() as sim:
+        client = sim.connect("a")
+        client.socket.stop_reading()
+        client.send("PING")
+        commits = sim.hold(ACK)
+        send_singly(client, f"RPUSH jobs {VALUE}", 30)
+        sim.run(0.3)
         commits.release()
         sim.run(0.5)
         assert sim.call("a", "LLEN jobs") == 30

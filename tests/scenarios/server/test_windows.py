@@ -116,3 +116,30 @@ def test_a_short_pipeline_does_not_wait_for_the_end_of_long_ones():
         sim.run(0.2)
         assert sim.send("a", *["INCR other"] * 10).outcome(1.0) == 1
         assert count(sim) < 12_000
+
+
+def test_a_long_pipeline_that_is_closed_before_it_starts_overwrites_nothing():
+    with Sim() as sim:
+        commits = sim.hold(ACK)
+        sim.send("a", *PIPELINE * 3)
+        sim.run(0.01)
+        old = sim.send("a", "SET order pending", *PIPELINE)
+        for _ in range(10):
+            old.send(f"SET padding {'v' * 100_000}")
+        old.socket.close_quietly()
+        sim.run(0.001)
+        new = sim.send("a", "SET order paid")
+        sim.run(0.3)
+        commits.release()
+        assert new.outcome() == b"OK"
+        sim.run(0.5)
+        assert sim.call("a", "GET order") == b"paid"
+
+
+def test_paused_writes_take_no_room_from_reads():
+    with Sim() as sim:
+        sim.call("a", "CLIENT PAUSE 5000 WRITE")
+        for _ in range(10):
+            sim.send("a", "SET key 1", *["GET key"] * 100)
+        sim.run(0.01)
+        assert sim.send("a", *["GET key"] * 100).outcome(0.05) is None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from respkv.server.dispatch.runner import BURST_COMMANDS, BURSTS_IN_FLIGHT_MAX
+from respkv.server.clients.flow_control import BURST_COMMANDS, BURSTS_IN_FLIGHT_MAX
 from tests.sim.cluster import Sim
 from tests.support.wire import Wire
 
