@@ -55,7 +55,7 @@ def test_a_close_behind_unread_input_overwrites_no_later_write(wire: Wire, port:
 @pytest.mark.slow
 def test_a_loader_without_replies_loses_nothing_by_closing_a_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "socket"
-    with respkv(tmp_path / "data", "--unixsocket", str(path)) as port, Wire(port) as wire:
+    with respkv(tmp_path, "--unixsocket", str(path)) as port, Wire(port) as wire:
         wait_until(path.exists)
         with socket.socket(socket.AF_UNIX) as loader:
             loader.connect(str(path))
