@@ -25,6 +25,7 @@ from urllib.parse import parse_qsl, urlencode
 
 from respkv.config import Config
 from respkv.config.secret_file import password_from_environment
+from respkv.config.textfile import is_pipe
 from respkv.net.tls_files import Stamp, pem_problem, reload_problem, stamp_of
 from respkv.net.validity import order_problem
 
@@ -191,6 +192,8 @@ def _log_not_renewed(reason: str) -> None:
 
 def _read_pem(option: str, file: str, kind: str) -> bytes:
     """Returns the contents of `file`, which must have a PEM block of this kind. OpenSSL's errors name no file."""
+    if is_pipe(Path(file)):  # OpenSSL reads it again
+        raise TlsOptionError(option, f"{file} is not a regular file")
     try:
         data = Path(file).read_bytes()
     except OSError as error:

@@ -20,6 +20,7 @@ from respkv.config.cumulative import CUMULATIVE, combine
 from respkv.config.environment import unread_passwords, variables
 from respkv.config.errors import ConfigError, parsing
 from respkv.config.redis_conf import Directive, Reader, is_redis_conf
+from respkv.config.textfile import read_configured
 from respkv.config.toml import parse_toml
 from respkv.config.tree import ENVIRONMENT_PREFIX, Cluster, ClusterNode, Config, ConfigWarning, Option, options
 from respkv.config.typed import did_you_mean, resolve_path, shown_name, size_advice, unquote
@@ -125,7 +126,7 @@ def _from_files(
 
 def _read(file: Path) -> bytes:
     try:
-        return file.read_bytes()
+        return read_configured(file)
     except OSError as error:
         raise ConfigError(str(file), (error.strerror or str(error)).lower()) from None
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.config.errors import ConfigError, parsing
 from respkv.config.load import load
+from respkv.config.textfile import read_configured
 from respkv.config.toml import parse_toml
 from respkv.config.tree import Config, options
 from respkv.text.address import HostPort
@@ -67,7 +68,7 @@ class Machine:
     def __init__(self, file: Path, environ: Mapping[str, str]) -> None:
         self.config = config = load(file.absolute(), environ)
         with parsing(str(file)):
-            self._settings = parse_toml(file.read_bytes())
+            self._settings = parse_toml(read_configured(file.absolute()))
         for name in _UNSUPPORTED:
             if _value(config, name) is not None:
                 raise ConfigError(name, "cannot be used with several processes, which would share the path; remove it")

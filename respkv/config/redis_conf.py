@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from respkv.config.errors import ConfigError, parsing
-from respkv.config.textfile import TRAILING_COMMENT, invisible_character, is_comment, to_utf8
+from respkv.config.textfile import TRAILING_COMMENT, invisible_character, is_comment, read_configured, to_utf8
 from respkv.text.quoting import UnbalancedQuotesError, split_words, without_quoted
 
 _TOML_LINE: Final = re.compile(rb"\[|[\w.\"'-]+\s*=")
@@ -100,7 +100,7 @@ class Reader:
         for name in names:
             file = folder / name
             try:
-                data = file.read_bytes()
+                data = read_configured(file)
             except OSError as error:
                 raise ConfigError(location, f"{file}: {error.strerror}") from None
             if file.resolve() in parents:

@@ -14,7 +14,7 @@ from respkv.config.redis import as_text
 from respkv.config.redis_conf import is_redis_conf, quoted
 from respkv.config.redis_directives import LOG_LEVELS, MULTI_WORD, canonical
 from respkv.config.secret_file import read_password
-from respkv.config.textfile import to_utf8
+from respkv.config.textfile import is_pipe, to_utf8
 from respkv.config.toml import decoded
 from respkv.config.tree import Config, options
 
@@ -23,10 +23,12 @@ def rewritten(config: Config, changed: set[str]) -> tuple[Path, bytes]:
     """Returns the path of the configuration file, and its content updated with the `changed` fields of `config`.
 
     The content is UTF-8 without a byte-order mark, whatever the original encoding. Raises OSError, and ConfigError if
-    there is no file, if it is generated or cannot be parsed, or if a value cannot be written to it.
+    there is no file, if it is a pipe, is generated or cannot be parsed, or if a value cannot be written to it.
     """
     if config.file is None:
         raise ConfigError("config", "The server is running without a config file")
+    if is_pipe(config.file):
+        raise ConfigError("config", "The config file is not a regular file; make the change at its source")
     data = config.file.read_bytes()
     if data.startswith(machine.GENERATED_HEADER.encode()):
         source = config.file.parent.parent / machine.FILE

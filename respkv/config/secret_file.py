@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from respkv.config.errors import parsing
-from respkv.config.textfile import to_utf8
+from respkv.config.textfile import read_configured, to_utf8
 from respkv.config.tree import options
 from respkv.config.typed import unquote
 
@@ -71,26 +71,14 @@ def password_from_environment(variable: str) -> str:
         return password
     file = unquote(os.environ.get(f"{variable}_FILE", ""))
     with parsing(f"{variable}_FILE"):
-        return file and _read_once(os.path.expanduser(file))  # noqa: PTH111 - Path.expanduser may raise
-
-
-_from_pipes: dict[str, str] = {}
-
-
-def _read_once(name: str) -> str:
-    """Works like `read_password`, but remembers the password from a pipe, which can be read only once."""
-    password = _from_pipes.get(name) or read_password(Path(name))
-    if Path(name).is_fifo():
-        _from_pipes[name] = password
-    return password
+        return file and read_password(Path(os.path.expanduser(file)))  # noqa: PTH111 - Path.expanduser may raise
 
 
 def _read(file: Path, bytes_max: int) -> bytes:
     """Returns the content of `file`, converted by `to_utf8`. Raises ValueError."""
     try:
-        with file.open("rb") as opened:
-            if len(data := opened.read(bytes_max + 1)) <= bytes_max:
-                return to_utf8(data)
+        if len(data := read_configured(file, bytes_max + 1)) <= bytes_max:
+            return to_utf8(data)
     except OSError as error:
         raise ValueError(f"{file}: {(error.strerror or str(error)).lower()}") from None
     except ValueError as error:

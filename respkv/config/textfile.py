@@ -1,18 +1,50 @@
-"""Reads the encoding of text files, and explains mistakes in them that are hard to see."""
+"""Reads configured text files and their encoding, and explains mistakes in them that are hard to see.
+
+A *pipe* is any file that can be read only once, including a device such as a terminal.
+"""
 
 from __future__ import annotations
 
 import codecs
+import errno
 import json
+import os
 import re
 import unicodedata
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 _HASH: Final = re.compile(rb"#[0-9a-fA-F]{16}")
 
 TRAILING_COMMENT: Final = "a comment must be on its own line"
 UNDECODABLE: Final = "the text is neither UTF-8 nor valid UTF-16; save it as UTF-8"
+
+_piped: dict[Path, bytes] = {}
+
+
+def read_configured(file: Path, size_bytes: int = -1) -> bytes:
+    """Returns the content of `file`, or its first `size_bytes`. That of a pipe is remembered. Raises OSError.
+
+    An empty pipe is an error: its writer has failed, or another reader has drained it, and a node that took it for an
+    empty file would start without its passwords.
+    """
+    if file.is_file() or file == Path(os.devnull):
+        with file.open("rb") as opened:
+            return opened.read(size_bytes)
+    if file not in _piped:
+        with file.open("rb") as opened:
+            if not (data := opened.read(size_bytes)):
+                raise OSError(errno.ENODATA, "Nothing was written to the pipe", str(file))
+        _piped[file] = data
+    return _piped[file]
+
+
+def is_pipe(file: Path) -> bool:
+    """Whether `file` is a pipe, or was one and has been removed. Raises nothing."""
+    if os.path.isfile(file) or os.path.isdir(file):  # noqa: PTH112, PTH113 - the methods of Path may raise
+        return False
+    return file in _piped or os.path.exists(file)  # noqa: PTH110
 
 
 def to_utf8(data: bytes) -> bytes:

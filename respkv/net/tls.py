@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from respkv.config import Config, ConfigError
+from respkv.config.textfile import is_pipe
 from respkv.net.tls_files import Stamp, files_at, pem_problem, reload_problem, stamp_of
 from respkv.net.validity import Validity, order_problem, validity_by_role
 
@@ -221,6 +222,8 @@ def _trust(context: ssl.SSLContext, config: Config) -> None:
 
 
 def _check_readable(option: str, file: Path | None) -> None:
+    if file is not None and is_pipe(file):  # OpenSSL reads it once for each context
+        raise ConfigError(option, f"{file} is not a regular file")
     try:
         if file is not None:
             file.open("rb").close()

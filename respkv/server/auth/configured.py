@@ -12,7 +12,7 @@ from typing import Final
 from respkv.acl.user import DEFAULT, User, default_user
 from respkv.acl.users import Users, UsersError, permissions_as_written
 from respkv.config.live import Live
-from respkv.config.textfile import to_utf8
+from respkv.config.textfile import read_configured, to_utf8
 
 REQUIREPASS: Final = b"requirepass"
 CREDENTIALS: Final = b"credentials:"  # followed by the user's name, as is the next
@@ -56,7 +56,7 @@ class ConfiguredUsers:
     def read_file(self, path: Path) -> None:
         """Reads the users from the ACL file. Raises UsersError if it is unreadable or invalid."""
         try:
-            text = to_utf8(path.read_bytes())
+            text = to_utf8(read_configured(path))
         except OSError as error:
             raise UsersError(f"Error loading ACLs, opening file '{path}': {error.strerror}") from None
         except ValueError as error:

@@ -20,6 +20,7 @@ from respkv.acl.users import Users, UsersError
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import CATEGORIES, command, resolve
 from respkv.config.live import Live
+from respkv.config.textfile import is_pipe
 from respkv.fileio.disk import replace_file
 from respkv.replies import errors
 from respkv.replies.reply import OK, OrderedSet, Reply, RespError
@@ -197,6 +198,8 @@ def _file(live: Live) -> Path:
             "SETUSER command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in "
             "order to store users in the Redis configuration."
         )
+    if is_pipe(file):
+        raise errors.generic("The ACL file is not a regular file; use ACL SETUSER, or restart the node to read it again")
     return file
 
 
