@@ -30,6 +30,7 @@ from respkv.server.auth.users import SharedUsers
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.events.audit import audited
+from respkv.server.events.monitor import REDACTED
 from respkv.system.clock import Clock
 
 log = structlog.get_logger()
@@ -168,7 +169,13 @@ def acl_setuser(call: Call, access: Access, shared_users: SharedUsers) -> Later:
     def transform(users: Users) -> tuple[Users, Reply]:
         return users.with_rules(name, rules, every_channel), OK
 
-    shared_users.change(transform, audited(call.session, call.spec.name, [name], call.later_exclusive(), rules=rules))
+    shown = name
+    if name not in access.users:
+        try:
+            transform(access.users)
+        except RespError:  # the name of an invalid command may be a password, or a whole line with one
+            shown = REDACTED
+    shared_users.change(transform, audited(call.session, call.spec.name, [shown], call.later_exclusive(), rules=rules))
     return LATER
 
 
@@ -199,7 +206,9 @@ def _file(live: Live) -> Path:
             "order to store users in the Redis configuration."
         )
     if is_pipe(file):
-        raise errors.generic("The ACL file is not a regular file; use ACL SETUSER, or restart the node to read it again")
+        raise errors.generic(
+            "The ACL file is not a regular file; use ACL SETUSER, or restart the node to read it again"
+        )
     return file
 
 

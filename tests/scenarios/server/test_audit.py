@@ -54,6 +54,17 @@ def test_secrets_stay_out_of_the_log_when_a_change_fails() -> None:
         assert "hunter2" not in repr(sim.events("audit"))
 
 
+def test_a_failed_setuser_shows_the_name_only_if_the_user_exists_or_may_have_been_created() -> None:
+    with Sim() as sim:
+        sim.call("a", ["ACL", "SETUSER", "alice on >hunter2 ~* +@all"])
+        sim.call("a", "ACL SETUSER hunter2 alice")
+        sim.call("a", "ACL SETUSER default hunter2")
+        sim.kill("bc")
+        sim.call("a", "ACL SETUSER bob on >hunter2")
+        shown = [(*event["arguments"], event["error"]) for event in sim.events("audit")]
+        assert shown == [("(redacted)", "ERR"), ("(redacted)", "ERR"), ("default", "ERR"), ("bob", "TIMEOUT")]
+
+
 def test_a_password_that_could_not_be_replicated_is_logged_with_its_error() -> None:
     with Sim() as sim:
         sim.call("a", "ACL SETUSER default -debug")
