@@ -150,6 +150,12 @@ def _may_read(user: User, database: int, key: bytes) -> bool:
     return any(user.check(spec, [b"", key], database) is None for spec in _value_reads())
 
 
+def may_list_clients(reader: User | None) -> bool:
+    """Whether INFO may name the clients of other users to `reader`, which is None for a script."""
+    args = [b"CLIENT", b"LIST"]
+    return reader is not None and reader.check(resolve(args), args, 0) is None
+
+
 def _database_at(session: Session, commands: list[list[bytes]], index: int, selects: list[int]) -> int | None:
     """Returns the database of one of a request's `commands`, or None if a later SELECT has made it unknown."""
     if not selects:
@@ -250,14 +256,21 @@ class Busiest:
             self._keys.add(key, 0, seconds / len(keys))
 
     def info_fields(self, reader: User | None) -> dict[str, object]:
-        """Returns the INFO section, with only the keys that `reader` may read."""
+        """Returns the INFO section, with only the keys, clients and users that `reader` may see."""
         window_s = max(1.0, self._now() - self._window_began_at)
         keys = self._keys.busiest(window_s)
         shown = [(key, rates) for key, rates in keys if reader is not None and _may_read(reader, *key)]
         fields: dict[str, object] = {"busiest_window_ms": round(window_s * 1000), "hidden_keys": len(keys) - len(shown)}
-        for rank, ((name, user, host), rates) in enumerate(self._clients.busiest(window_s)):
+        clients, users = self._clients.busiest(window_s), self._users.busiest(window_s)
+        client_count = len(clients)
+        if not may_list_clients(reader):
+            own = None if reader is None else shortened(reader.name)
+            clients = [(client, rates) for client, rates in clients if client[1] == own]
+            users = [(user, rates) for user, rates in users if user == own]
+        fields["hidden_clients"] = client_count - len(clients)
+        for rank, ((name, user, host), rates) in enumerate(clients):
             fields[f"busy_client{rank}"] = f"name={_quoted(name)},user={_quoted(user)},host={_quoted(host)},{rates}"
-        for rank, (user, rates) in enumerate(self._users.busiest(window_s)):
+        for rank, (user, rates) in enumerate(users):
             fields[f"busy_user{rank}"] = f"user={_quoted(user)},{rates}"
         for rank, ((database, key), rates) in enumerate(shown):
             fields[f"busy_key{rank}"] = f"db={database},key={_quoted(key)},{rates}"

@@ -136,6 +136,20 @@ def test_a_user_sees_only_the_keys_that_it_may_read() -> None:
             assert b"busy_key" not in text
 
 
+def test_only_a_user_who_may_list_clients_sees_those_of_other_users() -> None:
+    with Sim(nodes=1) as sim:
+        for user, rules in {"acme": "-@admin", "rival": "-@admin", "monitor": "-@admin +client|list"}.items():
+            assert sim.call("a", f"ACL SETUSER {user} on >secret ~{user}:* +@all {rules}") == b"OK"
+        for user in ("acme", "rival"):
+            log_in(sim, "a", user, f"{user}-web").pipeline(*[f"GET {user}:1"] * 300)
+        found = report(sim, "rival")
+        assert "acme" not in repr(found)
+        assert (found["clients"][0]["name"], found["users"][0]["user"]) == ("rival-web", "rival")
+        assert "may not run CLIENT LIST" in found["notes"][-1]
+        assert {row["name"] for row in report(sim, "monitor")["clients"]} >= {"acme-web", "rival-web"}
+        assert "acme" not in repr(log_in(sim, "a", "rival")("EVAL return(redis.call('INFO','busiest')) 0"))
+
+
 def test_names_of_any_bytes_are_shown_safely() -> None:
     with Sim(nodes=1, rename_command=("STRLEN SIZE",)) as sim:
         log_in(sim, "a", name="a=b,c%41").pipeline(*[[b"SIZE", b"\xff\x1b[2J\r\nx:=,\xc3\xa9"]] * 200)

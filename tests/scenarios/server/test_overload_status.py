@@ -30,6 +30,8 @@ def test_an_overloaded_node_names_its_busiest_commands_and_clients():
         info, [event] = sim.info("a", "respkv"), sim.events("node_overloaded")
         assert names(info["busiest_commands"]) == names(event["commands"]) == ["eval", "keys", "other"]
         assert names(info["busiest_clients"]) == names(event["clients"]) == ["default@127.0.0.1", "a%2Cb%3Dc", "other"]
+        sim.call("a", "ACL SETUSER app on >secret +info")
+        assert b"\r\nbusiest_clients:\r\n" in sim.connect("a").pipeline("AUTH app secret", "INFO respkv")[1]
         metrics = {each.name: each.samples for each in node_metrics(server.metric_sources, Histogram()).collect()}
         assert metrics["respkv_dropped_commands"][0].value == int(info["dropped_commands"]) == 7
         assert min(metrics["respkv_queue_delay_seconds"][0].value, int(info["queue_delay_ms"])) > 0
