@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 import redis
@@ -58,3 +61,19 @@ def test_writes_are_rejected_exactly_when_the_reported_usage_exceeds_maxmemory(c
     client.config_set("maxmemory-policy", "allkeys-random")
     wait_until(lambda: served()[0] < used_bytes, "a key is evicted")
     assert served()[1:] == [used_bytes - 1, 1]
+
+
+def test_users_are_listed_only_to_a_scrape_whose_login_may_list_them(client: redis.Redis, port: int) -> None:
+    def lists_users(login: bytes) -> bool:
+        headers = {"Authorization": f"Basic {b64encode(login).decode()}"} if login else {}
+        with closing(HTTPConnection("127.0.0.1", port)) as connection:
+            connection.request("GET", "/metrics", headers=headers)
+            text = connection.getresponse().read()
+        assert b'respkv_user_commands_total{user="default"}' in text
+        return b"tenant" in text
+
+    client.config_set("maxmemory", 0)
+    client.execute_command("ACL SETUSER tenant on >secret +@all -@admin")
+    client.execute_command("ACL SETUSER monitor on >secret +acl|users")
+    assert not any(map(lists_users, (b"", b"tenant:secret", b"monitor:wrong")))
+    wait_until(lambda: lists_users(b"monitor:secret"), "the users are listed")

@@ -8,6 +8,9 @@ asked for one only over HTTPS or on this machine, where a tunnel or a TLS proxy 
 A browser closes its login box when the request that opened it times out. The page's polls, which have a timeout, are
 therefore marked with `X-Requested-With` and get no challenge. The page logs in with a request that has neither.
 
+A scrape needs no login. It gets the metrics that name users only if it logs in, under the same conditions as a visitor,
+as a user who may run ACL USERS.
+
 Without a password, a request over loopback must name this machine in its `Host` header. Otherwise any web page could
 read the slow log, with its keys and values, by resolving its own domain to 127.0.0.1 (DNS rebinding).
 """
@@ -18,13 +21,14 @@ import json
 import socket
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
 from importlib.resources import files
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from respkv.admin.client import Address
+from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.dashboard.samples import Sample, SharedSamples, TooManyVisitors
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
@@ -34,6 +38,7 @@ from respkv.text.address import is_loopback
 
 _App = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 _AUTH_ERRORS: Final = ("NOAUTH", "WRONGPASS", "NOPERM")
+_SCRAPE_LOGIN_S: Final = 1.0  # the other metrics must arrive even while the node does not respond
 _FOREIGN_HOST: Final = (
     "Without a password the dashboard answers only to local host names: use localhost, or set requirepass."
 )
@@ -58,17 +63,19 @@ def with_dashboard(
     addresses: Callable[[], list[Address]],
     name: str,
     connections_max: Callable[[], int],
+    metrics_with_users: _App,
 ) -> _App:
     """Returns a WSGI application that serves the dashboard and passes every other request to `metrics`.
 
     Args:
-        metrics: the application that serves the metrics.
+        metrics: the application that serves the metrics that anyone may read.
         node: this node's client address.
         remote_refusal: returns why a visitor from another machine is not served, or None. It is told if they use HTTPS.
         has_password: whether the default user needs a password.
         addresses: returns the addresses at which to query this node, in order of preference. Raises ConfigError.
         name: this node's id.
         connections_max: returns the port's limit on connections. Visitors leave half of them to probes and scrapes.
+        metrics_with_users: the application that serves all metrics.
     """
     page = (files(__package__) / "page.html").read_text()
     samples = SharedSamples(_sample, lambda: connections_max() // 2)
@@ -85,19 +92,29 @@ def with_dashboard(
     def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         path = environ.get("PATH_INFO", "/")
         is_page = path == "/" and "text/html" in environ.get("HTTP_ACCEPT", "")
-        if not is_page and path != "/overview":
+        is_scrape, authorization = not is_page and path != "/overview", environ.get("HTTP_AUTHORIZATION", "")
+        if is_scrape and not authorization:
             return metrics(environ, start)
         is_local, is_https = is_loopback(environ["REMOTE_ADDR"]), environ.get("HTTPS") == "on"
         may_log_in = is_https or is_local or environ["REMOTE_ADDR"] == environ.get("SERVER_ADDR")
-        authorization = environ.get("HTTP_AUTHORIZATION", "")
         if not may_log_in and (has_password() or authorization):
-            return respond(start, "403 Forbidden", "text/plain", _CLEAR_TEXT)
-        if is_local and not has_password() and not _names_this_machine(environ.get("HTTP_HOST", "localhost"), node):
-            return respond(start, "403 Forbidden", "text/plain", _FOREIGN_HOST)
+            refusal: str | None = _CLEAR_TEXT
+        elif is_local and not has_password() and not _names_this_machine(environ.get("HTTP_HOST", "localhost"), node):
+            refusal = _FOREIGN_HOST
+        else:
+            refusal = None if is_local or is_page else remote_refusal(is_https)
+        if is_scrape:
+            lists_users = not refusal and _may_list_users(addresses, authorization)
+            return (metrics_with_users if lists_users else metrics)(environ, start)
+        if refusal:
+            return respond(start, "403 Forbidden", "text/plain", refusal)
         if is_page:
             return respond(start, "200 OK", "text/html", page)
-        if not is_local and (refusal := remote_refusal(is_https)):
-            return respond(start, "403 Forbidden", "text/plain", refusal)
+        return overview(environ, start, authorization, may_log_in=may_log_in)
+
+    def overview(
+        environ: dict[str, Any], start: Callable[..., Any], authorization: str, *, may_log_in: bool
+    ) -> Iterable[bytes]:
         try:
             sample = samples.get(tuple(_as_user(each, authorization) for each in addresses()))
         except TooManyVisitors:
@@ -118,6 +135,16 @@ def with_dashboard(
         return respond(start, "200 OK", "application/json", json.dumps(shown))
 
     return app
+
+
+def _may_list_users(addresses: Callable[[], list[Address]], authorization: str) -> bool:
+    """Asks the node, so that a failed login reaches ACL LOG like any other."""
+    with suppress(ConfigError):
+        for address in addresses():
+            with suppress(ClientError), Client(_as_user(address, authorization), _SCRAPE_LOGIN_S) as client:
+                client.call("ACL", "USERS")
+                return True
+    return False
 
 
 def _sample(addresses: Sequence[Address]) -> Sample:

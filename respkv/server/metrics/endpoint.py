@@ -21,7 +21,7 @@ from respkv.server.metrics.sources import MetricSources
 
 if TYPE_CHECKING:
     import ssl
-    from wsgiref.types import StartResponse, WSGIEnvironment
+    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 
 def own_addresses(config: Config, *, has_peers: bool) -> list[Address]:
@@ -82,16 +82,21 @@ class Endpoint:
         `fsync_seconds` has the durations of the Raft log's syncs. `connections_max` returns the current limit.
         """
         config, loop = sources.config.config, asyncio.get_running_loop()
-        metrics = node_metrics(sources, fsync_seconds)
-        register_loop_gauges(metrics, sources.replicas, loop)
+
+        def metrics_app(*, lists_users: bool) -> WSGIApplication:
+            metrics = node_metrics(sources, fsync_seconds, lists_users=lists_users)
+            register_loop_gauges(metrics, sources.replicas, loop)
+            return metrics.application()
+
         dashboard = with_dashboard(
-            metrics.application(),
+            metrics_app(lists_users=False),
             Address.local(config.bind_addresses[0], config.port),
             remote_refusal=lambda is_https: remote_refusal(sources.access, sources.config.config, is_https=is_https),
             has_password=lambda: not sources.access.without_password,
             addresses=lambda: own_addresses(sources.config.config, has_peers=len(sources.router.topology.nodes) > 1),
             name=sources.node,
             connections_max=connections_max,
+            metrics_with_users=metrics_app(lists_users=True),
         )
         self._app = with_probes(dashboard, loop, sources.readiness)
         self._connections_max = connections_max

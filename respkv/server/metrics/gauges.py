@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
+from respkv.acl.user import DEFAULT, User
 from respkv.cluster.comparison import ComparisonReport
 from respkv.constants.version import __version__
 from respkv.reporting.histogram import Histogram
@@ -22,10 +23,11 @@ from respkv.shard.replica.replica import Replica
 from respkv.text.printable import printable
 
 
-def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
+def node_metrics(sources: MetricSources, fsync_seconds: Histogram, *, lists_users: bool = False) -> Metrics:
     """Returns this node's Prometheus metrics, which read their values from `sources` at each scrape.
 
-    `sources` holds the node's components. `fsync_seconds` has the durations of the syncs of the journal.
+    `sources` holds the node's components. `fsync_seconds` has the durations of the syncs of the journal. Without
+    `lists_users`, they name no user but `default`.
     """
     metrics, stats = Metrics(), sources.stats
     metrics.register("build_info", "1, with the node's release.", lambda: {(__version__,): 1}, labels=("version",))
@@ -33,7 +35,7 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     metrics.register(
         "user_commands_total",
         "Commands of the clients of each ACL user.",
-        lambda: _commands_by_user(sources),
+        lambda: _commands_by_user(sources.access.users.values() if lists_users else [sources.access.users[DEFAULT]]),
         kind="counter",
         labels=("user",),
     )
@@ -182,9 +184,9 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
 )
 
 
-def _commands_by_user(sources: MetricSources) -> Counter[tuple[str, ...]]:
+def _commands_by_user(users: Iterable[User]) -> Counter[tuple[str, ...]]:
     counts: Counter[tuple[str, ...]] = Counter()
-    for user in sources.access.users.values():
+    for user in users:
         counts[(printable(user.name),)] += user.commands  # two names may be escaped alike
     return counts
 

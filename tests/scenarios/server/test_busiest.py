@@ -192,7 +192,7 @@ def test_client_list_counts_commands_and_bytes_on_every_route() -> None:
 
 def test_the_metric_counts_the_commands_of_each_user() -> None:
     def counts() -> dict[str, float]:
-        metrics = node_metrics(sim["b"].server.metric_sources, Histogram()).collect()
+        metrics = node_metrics(sim["b"].server.metric_sources, Histogram(), lists_users=True).collect()
         [samples] = [each.samples for each in metrics if each.name == "respkv_user_commands"]
         return {each.labels["user"]: each.value for each in samples if each.labels["user"] != "default"}
 

@@ -20,7 +20,7 @@ from tests.support.certificates import Authority
 from tests.support.clock import stopped_clock
 from tests.support.cluster import wait_until
 
-dashboard = partial(with_dashboard, name="n1", connections_max=lambda: 8)
+dashboard = partial(with_dashboard, name="n1", connections_max=lambda: 8, metrics_with_users=None)
 
 
 @pytest.mark.parametrize(
@@ -96,6 +96,25 @@ def test_a_password_in_clear_text_from_another_machine_is_neither_used_nor_asked
     assert status_of(monkeypatch, REMOTE | LOGIN, "", has_password=has_password) == "403"
     assert status_of(monkeypatch, REMOTE, "NOPERM", has_password=has_password) == "403"
     assert status_of(monkeypatch, REMOTE | LOGIN | {"HTTPS": "on"}, "", has_password=has_password) == "200"
+
+
+@pytest.mark.parametrize(
+    ("scrape", "expected"),
+    [
+        ({"REMOTE_ADDR": "127.0.0.1"}, "public"),
+        ({"REMOTE_ADDR": "127.0.0.1"} | LOGIN, "users"),
+        ({"REMOTE_ADDR": "127.0.0.1", "HTTP_HOST": "rebound.example"} | LOGIN, "public"),
+        (REMOTE | LOGIN, "public"),
+        (REMOTE | LOGIN | {"HTTPS": "on"}, "users"),
+    ],
+)
+def test_a_scrape_logs_in_under_the_same_conditions_as_a_visitor(scrape, expected, monkeypatch) -> None:
+    monkeypatch.setattr("respkv.admin.dashboard._may_list_users", lambda *_: True)
+    node = Address("127.0.0.1", 6379)
+    app = dashboard(
+        lambda *_: "public", node, lambda _: None, lambda: False, lambda: [node], metrics_with_users=lambda *_: "users"
+    )
+    assert app({"PATH_INFO": "/metrics"} | scrape, None) == expected
 
 
 def test_a_certificate_that_https_has_checked_admits_a_remote_visitor() -> None:
