@@ -11,13 +11,15 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import repeat
 from typing import Final
 
+from respkv.keyspace.collections.dropped import DropTracker
+from respkv.keyspace.collections.tree import collection_id_and_last
 from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import without_waiting
-from respkv.keyspace.system import DATABASES_MAX, PAGES_BUCKET, TIMERS_BUCKET, buckets_of, timed_key
+from respkv.keyspace.system import DATABASES_MAX, PAGES_BUCKET, TIMERS_BUCKET, buckets_of, page_key, timed_key
 from respkv.keyspace.usage import Frequency, Recency
 from respkv.keyspace.values import ColdRead
 from respkv.storage.errors import Damaged
@@ -34,6 +36,8 @@ PAGE_BYTES: Final = 200
 its own."""
 _TIMERS_SAMPLED_MAX: Final = 10_000
 _TIME_BITS: Final = 44
+_PAGES_SAMPLED_MAX: Final = 16
+_ROOT_BYTES_MAX: Final = 1 << 20  # a larger record is rarely a root, and reading it would stall the event loop
 
 
 def keys_bytes(db: Db, rng: random.Random) -> int:
@@ -153,6 +157,33 @@ def enough(db: Db, keys: list[bytes], memory_bytes: int, data_bytes: int = 0) ->
         if memory_bytes <= 0 and data_bytes <= 0:
             return keys[:count]
     return keys
+
+
+def volatile_bytes(db: Db, sample_size: int, rng: random.Random) -> Iterator[tuple[float, float]]:
+    """Yields amounts of memory and of stored data that add up to what evicting all keys with an expiry would free.
+
+    If there are more than `sample_size` such keys, it is twice their estimate, so that it is rarely too low. Unlike
+    `enough`, it also works on a follower. Raises `ColdRead` and `Damaged`.
+    """
+    keys, count = random_volatile(db, sample_size, rng), candidate_count(db, "volatile")
+    scale, fetcher = 2 * count / len(keys) if 0 < len(keys) < count else 1, db.wait_for_engine().fetcher
+    for key in keys:
+        memory_bytes, data_bytes = without_waiting(fetcher, _estimated_bytes, db, key)
+        yield scale * memory_bytes, scale * data_bytes
+
+
+def _estimated_bytes(db: Db, key: bytes) -> tuple[float, float]:
+    """The memory and the stored data of a key that has an expiry, including the pages of a large collection."""
+    engine = db.wait_for_engine()
+    memory_bytes, data_bytes = KEY_BYTES + len(key) + EXPIRY_BYTES, engine.stored_bytes(key)
+    may_be_root = engine.bucket_size(PAGES_BUCKET) and data_bytes <= _ROOT_BYTES_MAX
+    records = engine.versions(key, engine.bucket_of(key)) if may_be_root else []
+    if not records or records[0].type not in DropTracker.types:
+        return memory_bytes, data_bytes
+    collection_id, last = collection_id_and_last(records)
+    stride = 1 + last // _PAGES_SAMPLED_MAX
+    pages = [engine.stored_bytes(page_key(collection_id, number)) for number in range(last, -1, -stride)]
+    return memory_bytes + stride * PAGE_BYTES * sum(map(bool, pages)), data_bytes + stride * sum(pages)
 
 
 def random_volatile(db: Db, sample_size: int, rng: random.Random) -> list[bytes]:

@@ -12,9 +12,9 @@ not use, up to `collection-memory`, shared between the shards.
 Above a limit, each leader chooses *victims* (keys to evict) in its own shards, enough to cover those shards' share
 (`respkv.server.limits.victim_quotas`) of the excess and of the growth expected before the next poll, and replicates
 their removal. The node asks the leaders of its other shards for theirs (`respkv.server.limits.eviction_requests`). With
-`noeviction`, or if the policy finds no victim in the node's shards, commands flagged `denyoom` get `-OOM`; reads and
-deletes continue. A leader announces that its shard is full (`ShardFull`), so that other nodes refuse writes instead of
-forwarding them.
+`noeviction`, or if the policy finds no victim in the node's shards or too few (`respkv.server.limits.shortfall`),
+commands flagged `denyoom` get `-OOM`; reads and deletes continue. A leader announces that its shard is full
+(`ShardFull`), so that other nodes refuse writes instead of forwarding them.
 `respkv.server.limits.degradation` covers replicas whose limits or usage differ.
 
 With `noeviction`, a leader's entries in flight count too. No key is evicted for them, because they may still be lost.
@@ -44,6 +44,7 @@ from respkv.replies import errors
 from respkv.replies.reply import Reply
 from respkv.server.limits.data_limit import DataExceedsLimit, DataLimit, Exemption
 from respkv.server.limits.eviction_requests import Demand, EvictionRequest, Settings
+from respkv.server.limits.shortfall import Shortfall
 from respkv.server.limits.usage_limit import UsageLimit
 from respkv.server.limits.victim_quotas import Quota, VictimQuotas, VictimScores
 from respkv.shard.handle import ShardHandle
@@ -117,6 +118,7 @@ class Evictor(Service):
         self._now = clock.now
         self._rng = random.Random()
         self._quotas = VictimQuotas(replicas, messenger.broadcast, clock, self._rng)
+        self._shortfall = Shortfall(replicas, self._rng)
         self._memory, self._data = UsageLimit(), UsageLimit()
         self._data_limit = DataLimit(replicas, messenger, exemption or Exemption())
         self._policy, self._samples = NO_EVICTION, 5
@@ -125,7 +127,7 @@ class Evictor(Service):
         self._log_factor, self._decay_minutes = 10, 1
         self._evicting: set[int] = set()  # shards with an eviction in flight
         self._freed_index: dict[int, int] = {}  # shard -> the index before which a follower's usage is outdated
-        self.is_full = False  # above a limit and unable to evict, so writes that add data are refused
+        self.is_full = False  # above a limit and unable to evict enough, so writes that add data are refused
         self._announcing: set[int] = set()  # the shards that this node has announced as full
         self._announced_full: dict[int, float] = {}  # shard -> when its leader last announced that it is full
         self._next_announcement_at = 0.0
@@ -201,6 +203,7 @@ class Evictor(Service):
         over = memory.is_exceeded or data.is_exceeded
         self._track_time_over_limit(over)
         full = over and not self._start_evictions()
+        full = self._shortfall.poll(self._policy, memory, data) or full
         divide_memory(budget_bytes, [replica.machine.db.pages for replica in self._replicas])
         self._set_full(full)
         self._expire_announcements()

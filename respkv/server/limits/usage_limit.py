@@ -45,10 +45,14 @@ class UsageLimit:
         self._by_shard, self.used_bytes = by_shard, used_bytes
 
     @property
+    def over_bytes(self) -> int:
+        """How far the usage is above the limit, without what is about to be freed."""
+        return max(0, self.used_bytes - self.pending_bytes - self.limit_bytes) if self.limit_bytes else 0
+
+    @property
     def excess_bytes(self) -> int:
         """What the node must free, including the growth that is expected before the next poll."""
-        over_bytes = self.used_bytes - self.pending_bytes - self.limit_bytes
-        if not self.limit_bytes or over_bytes <= 0:
+        if not (over_bytes := self.over_bytes):
             return 0
         # A measurement can jump, for example when a replica is loaded. The cap keeps that from emptying the shard.
         return over_bytes + min(self._growth_bytes, self.limit_bytes // _HEADROOM_DIVISOR)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from respkv.fileio.disk import Disk
 from respkv.node.identity import manifest
 from respkv.peers.messenger import Messenger
+from respkv.server.limits import eviction, shortfall
 from respkv.server.limits.data_limit import DataExceedsLimit
 from tests.sim.cluster import Sim
 from tests.support.wire import Wire
@@ -61,8 +62,57 @@ def test_a_volatile_policy_evicts_only_keys_with_a_ttl_and_then_rejects_writes(s
     fill(wire, range(110))
     fill(wire, range(110, 150), b"EX", b"1000")
     wire(f"CONFIG SET max-data-bytes {LIMIT} maxmemory-policy volatile-ttl")
-    sim.run_until(lambda: str(wire("SET key:0 1 NX")).startswith("OOM"))
+    sim.run(2)
+    assert str(wire("SET key:0 1 NX")).startswith("OOM")
     assert wire("DBSIZE") == 110
+
+
+def push_beside_sessions(sim: Sim, queue: str, rounds: int) -> bool:
+    """Pushes 5% of the limit per round, beside a key with a TTL in each of two shards. Returns whether it got OOM."""
+    wire = sim.connect("a")
+    for number in range(rounds):
+        name = queue.format(number)
+        sessions = [f"SET {{{tag}}}:{number} 1 EX 1000" for tag in "ab"]
+        expiry = [f"EXPIRE {name} 1000"] if name != queue else []
+        if "OOM" in str(wire.pipeline([b"RPUSH", name.encode(), *[VALUE] * 5], *expiry, *sessions)):
+            return True
+        sim.run(0.02)
+    return False
+
+
+@pytest.mark.parametrize(
+    ("nodes", "policy"), [(1, "lru"), (1, "random"), pytest.param(3, "ttl", marks=pytest.mark.slow)]
+)
+def test_a_volatile_policy_rejects_writes_although_small_keys_with_a_ttl_keep_arriving(nodes: int, policy: str) -> None:
+    with Sim(nodes=nodes, shards=2, maxmemory_bytes=LIMIT, maxmemory_policy=f"volatile-{policy}") as sim:
+        assert push_beside_sessions(sim, "queue", 30)
+        assert sim.call("a", "DEL queue") == 1
+        sim.run_until(lambda: sim.call("a", "SET a 1") == b"OK")
+
+
+@pytest.mark.slow
+def test_large_collections_with_a_ttl_make_room_also_on_followers() -> None:
+    with Sim(shards=2, maxmemory_bytes=LIMIT, maxmemory_policy="volatile-lru") as sim:
+        assert not push_beside_sessions(sim, "queue:{}", 50)
+
+
+def test_writes_that_outpace_eviction_are_rejected_but_not_those_during_a_long_eviction(
+    sim: Sim, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write(numbers: range, pause_s: float) -> bool:
+        for number in numbers:
+            if wire([b"SET", b"key:%d" % number, VALUE]) != b"OK":
+                return False
+            sim.run(pause_s)
+        return True
+
+    monkeypatch.setattr(eviction, "VICTIMS_MAX", 2)
+    monkeypatch.setattr(shortfall, "BACKLOG_KEYS", 10)
+    fill(wire, range(150))
+    wire(f"CONFIG SET maxmemory {LIMIT} maxmemory-policy allkeys-lru")
+    assert write(range(150, 160), 0.1)
+    assert not write(range(160, 200), 0.01)
+    sim.run_until(lambda: used_bytes(sim) <= LIMIT and wire("SET a 1") == b"OK")
 
 
 def test_a_value_above_the_limit_is_refused_and_evicts_nothing(wire: Wire) -> None:
