@@ -46,6 +46,7 @@ _UNSUPPORTED: Final[dict[str, tuple[str | None, str]]] = {  # the only accepted 
     "import-mode": ("no", "respkv has no import mode; remove this setting and use respkv import"),
     "loadmodule": (None, "respkv does not load modules; remove this setting"),
     "min-replicas-to-write": ("0", "a write needs a majority of cluster.replicas; remove this setting and set that"),
+    "preload-file": ("", "respkv loads no file at its start; remove this setting and use respkv import"),
     "rdma-port": ("0", "respkv does not support RDMA; remove this setting"),
     "replicaof": ("no one", "respkv cannot be a replica of Redis; remove this setting and use respkv import"),
     "sentinel": (None, "respkv does not monitor Redis servers; for Sentinel clients, set sentinel-port"),
@@ -55,6 +56,7 @@ _UNSUPPORTED: Final[dict[str, tuple[str | None, str]]] = {  # the only accepted 
     "tls-client-key-file": ("", _ONE_CERTIFICATE),
     "tls-client-key-file-pass": ("", _ONE_CERTIFICATE),
     "tls-dh-params-file": ("", "respkv does not load Diffie-Hellman parameters; remove this setting"),
+    "tls-expected-peer-name": ("", "respkv authenticates its peers by cluster.secret; remove this setting"),
     "tls-replication": ("no", "replace it with tls-cluster yes, which encrypts all traffic between nodes"),
     "tls-session-caching": ("yes", "respkv cannot disable TLS session resumption; remove this setting"),
     "unixsocketgroup": ("", "respkv cannot set the socket's group; remove this setting and use a setgid directory"),
@@ -76,9 +78,14 @@ _HARMLESS: Final = frozenset({
     "server-cpulist", "set-max-listpack-entries", "set-max-listpack-value", "slot-migration-max-failover-repl-bytes",
     "slowlog-entry-max-argc", "slowlog-entry-max-string-len", "stream-idmp-duration", "stream-idmp-maxsize",
     "syslog-facility", "syslog-ident", "tls-auto-reload-interval", "vset-force-single-threaded-execution",
+    # Those that Redis 8.10 has added. respkv has no cluster bus, and its peers always authenticate.
+    "backup-sealed-ttl", "backupdirname", "cluster-bus-port-protected-mode", "hash-max-template-entries",
+    "hash-min-template-entries", "hash-rdb-load-max-template-entries", "hash-rdb-load-min-template-entries",
+    "hash-rdb-load-template-disassembly-threshold", "repl-compression", "repl-compression-max-latency",
     # Settings for tests and debugging, which the sample redis.conf omits.
     "cluster-ping-interval", "debug-context", "enable-debug-assert", "events-per-io-thread",
     "loading-process-events-interval-bytes", "use-exit-on-panic", "watchdog-period",
+    "cluster-slot-migration-max-archived-tasks", "cluster-slot-migration-sync-buffer-drain-timeout", "repl-rdb-channel",
 })  # fmt: skip
 """Directives that are ignored whatever their value."""
 

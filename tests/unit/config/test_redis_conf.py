@@ -92,6 +92,15 @@ def test_refusals_name_the_directive_and_its_line(line: str) -> None:
     assert "hunter2" not in str(error.value)
 
 
+def test_the_directives_of_redis_8_10_are_ignored_unless_they_load_or_protect_data() -> None:
+    lines = ['backupdirname "backupdir"', "backup-sealed-ttl 0", "hash-rdb-load-template-disassembly-threshold 0"]
+    lines += [f"hash-{kind}{end}-template-entries 0" for kind in ("", "rdb-load-") for end in ("min", "max")]
+    assert "have no effect: backupdirname" in warnings(loaded("\n".join([*lines, "repl-compression 3"])))
+    for line in ("preload-file rdb:/dump.rdb", "tls-expected-peer-name node.example"):
+        with pytest.raises(ConfigError, match="remove this setting"):
+            loaded(line)
+
+
 def test_unbalanced_quotes_are_refused() -> None:
     with pytest.raises(ConfigError, match=r"^redis.conf:1: unbalanced quotes$"):
         loaded('requirepass "hunter2\n')
