@@ -22,7 +22,7 @@ from respkv.admin.probe import Problem, readiness_problem
 from respkv.admin.tls import move_to_environment
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
-from respkv.config.redis_flags import redis_flags
+from respkv.config.redis_flags import STDIN, redis_flags
 from respkv.system import platform
 
 TIMEOUT_S: Final = 3.0
@@ -32,6 +32,7 @@ def configuration(command: Sequence[str]) -> Config:
     """Returns the configuration of a node started by `command`: `... server --port 7000`. Raises ConfigError."""
     given = command[command.index("server") + 1 :]
     flags = move_to_environment(redis_flags(given) or _flag_pairs(given))
+    flags.pop(STDIN, None)  # only the node can read its standard input
     file = flags.pop("config", None) or os.environ.get(CONFIG_VARIABLE)
     return load(Path(file) if file else None, flags=flags)
 

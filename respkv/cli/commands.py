@@ -51,6 +51,7 @@ For example:
     respkv server --dir /var/lib/respkv --port 6379
     respkv server --config /etc/respkv/respkv.toml --log-level debug
     respkv server /etc/redis/redis.conf --loglevel warning
+    decrypt redis.conf.enc | respkv server -
     RESPKV_REQUIREPASS=secret respkv server
 
 Every option can be set by a flag, an environment variable (RESPKV_PORT=7001)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import re
+import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +21,7 @@ from respkv.config.cumulative import CUMULATIVE, combine
 from respkv.config.environment import unread_passwords, variables
 from respkv.config.errors import ConfigError, parsing
 from respkv.config.redis_conf import Directive, Reader, is_redis_conf
+from respkv.config.redis_flags import STDIN
 from respkv.config.textfile import read_configured
 from respkv.config.toml import parse_toml
 from respkv.config.tree import ENVIRONMENT_PREFIX, Cluster, ClusterNode, Config, ConfigWarning, Option, options
@@ -65,10 +67,13 @@ def load(
     warnings: list[ConfigWarning] = []
     flags = dict(flags or {})
     includes = flags.pop("include").split("\n") if "include" in flags else []
+    files = [] if file is None else [(file, _read(file))]
+    if flags.pop(STDIN, None) is not None:
+        files.append((Path("stdin"), _read_stdin()))
     environ = os.environ if environ is None else environ
     values = from_environment(environ, warnings)
     values = combine(values, _from_flags(flags, warnings))
-    values = combine(_from_files(file, includes, values, warnings), values)
+    values = combine(_from_files(files, includes, values, warnings), values)
     values |= _from_file_options(values, warnings)
     unread = (
         () if values.get("requirepass") else unread_passwords(environ, [each.variable for each in options().values()])
@@ -103,20 +108,20 @@ def _from_file_options(values: Mapping[str, Any], warnings: list[ConfigWarning])
 
 
 def _from_files(
-    file: Path | None, includes: list[str], overrides: Mapping[str, Any], warnings: list[ConfigWarning]
+    files: list[tuple[Path, bytes]], includes: list[str], overrides: Mapping[str, Any], warnings: list[ConfigWarning]
 ) -> dict[str, Any]:
-    """Returns the values in a TOML file or a `redis.conf`, followed by those in the files of `--include`.
+    """Returns the values in `files`, followed by those in the files of `--include`.
 
+    Each of `files` has its content, which is TOML or a `redis.conf`.
     `overrides` are the values from the environment and flags.
     """
     values: dict[str, Any] = {}
     reader = Reader()
-    if file is not None:
-        data = _read(file)
+    for file, data in files:
         if is_redis_conf(file, data):
             reader.read(file, data)
         else:
-            values = _from_toml(file, data, warnings)
+            values = combine(values, _from_toml(file, data, warnings))
     for pattern in includes:
         reader.include_flag(pattern)
     if not reader.files:
@@ -129,6 +134,12 @@ def _read(file: Path) -> bytes:
         return read_configured(file)
     except OSError as error:
         raise ConfigError(str(file), (error.strerror or str(error)).lower()) from None
+
+
+def _read_stdin() -> bytes:
+    if data := sys.stdin.buffer.read():
+        return data
+    raise ConfigError(STDIN, "standard input is empty; write the configuration to it")
 
 
 def _from_redis_conf(

@@ -1,4 +1,4 @@
-"""Parses a command line in the style of redis-server: `[FILE] [--name ARG...]...`."""
+"""Parses a command line in the style of redis-server: `[FILE] [--name ARG...]... [-]`."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ from respkv.config.redis_directives import MULTI_WORD, joined, redis_only
 from respkv.config.typed import shown_name
 from respkv.text.quoting import UnbalancedQuotesError, split_words
 
+STDIN: Final = "-"
+"""The first or last word, and the flag, that makes standard input a configuration file."""
+
 _SEPARATORS: Final = {"user": "\n", "rename-command": "\n", "include": "\n", "client-output-buffer-limit": " "}
 """The flags whose repeated values are joined, each with its separator. For any other flag, the last value wins."""
 _FLAG_WITH_ARGUMENTS: Final = re.compile(r"--[\w-]+\s")
@@ -20,15 +23,17 @@ _FLAG_WITH_ARGUMENTS: Final = re.compile(r"--[\w-]+\s")
 def redis_flags(words: Sequence[str]) -> dict[str, str] | None:
     """Returns the flags in `words` as name -> value; a leading FILE is returned as `config`. Raises ConfigError.
 
-    Returns None if `words` ask for help, or use nothing that is specific to Redis: a leading file, a flag that only
-    Redis has, a flag with several arguments, such as `--bind a b`, or one word with both, such as `"--port 6379"`.
+    Returns None if `words` ask for help, or use nothing that is specific to Redis: a leading file, `STDIN`, a flag that
+    only Redis has, a flag with several arguments, such as `--bind a b`, or one word with both, such as `"--port 6379"`.
     """
+    if reads_stdin := STDIN in (*words[:1], *words[-1:]) and not _ends_with_value(words):
+        words = words[1:] if words[0] == STDIN else words[:-1]
     has_file = bool(words) and not words[0].startswith("-")
     names = {word[2:].partition("=")[0].lower() for word in words if word.startswith("--")}
     if names & {"help", "version"} or "-h" in words:
         return None
     has_redis_flag = names & redis_only() or "include" in names or any(map(_FLAG_WITH_ARGUMENTS.match, words))
-    if not (has_file or has_redis_flag or _has_multiple_arguments(words)):
+    if not (has_file or reads_stdin or has_redis_flag or _has_multiple_arguments(words)):
         return None
     groups = _grouped(words[1:] if has_file else words)
     if has_file and "config" in dict(groups):
@@ -38,7 +43,12 @@ def redis_flags(words: Sequence[str]) -> dict[str, str] | None:
         with parsing(f"--{shown_name(name)}"):
             value = joined(name, args)
         flags[name] = flags[name] + _SEPARATORS[name] + value if name in flags and name in _SEPARATORS else value
-    return flags
+    return flags | ({STDIN: ""} if reads_stdin else {})
+
+
+def _ends_with_value(words: Sequence[str]) -> bool:
+    """Whether a final `-` belongs to the flag before it, as in `--requirepass -`."""
+    return words[0] != STDIN and bool(re.fullmatch(r"--[\w-]+", words[-2]))
 
 
 def _has_multiple_arguments(words: Sequence[str]) -> bool:

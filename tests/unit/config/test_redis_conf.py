@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from hashlib import sha256
 from pathlib import Path
 from unittest.mock import Mock
@@ -202,6 +203,30 @@ def test_included_files_come_between_the_file_and_the_flags(text: str) -> None:
 def test_an_unreadable_included_file_is_refused(path: str) -> None:
     with pytest.raises(ConfigError, match=r"^--include: "):
         load(None, {}, redis_flags(["--include", path]))
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        ("- --port 7005", b"requirepass secret\nport 1"),
+        ("--port 7005 -", b'requirepass = "secret"'),
+        ("redis.conf -", b"requirepass secret"),
+    ],
+)
+def test_a_dash_reads_standard_input(words: str, text: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    loaded("port 7005\nrequirepass other\n")
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text)))
+    assert health.configuration(["respkv", "server", *words.split()]).port == 7005
+    flags = redis_flags(words.split()) or {}
+    file = Path(flags.pop("config")) if "config" in flags else None
+    config = load(file, {}, flags)
+    assert (config.port, config.requirepass, config.file) == (7005, "secret", file)
+    with pytest.raises(ConfigError, match="standard input is empty"):
+        load(file, {}, flags)
+
+
+def test_a_dash_may_be_the_value_of_the_last_flag() -> None:
+    assert redis_flags(["redis.conf", "--requirepass", "-"]) == {"config": "redis.conf", "requirepass": "-"}
 
 
 def test_every_argument_of_a_user_flag_is_masked() -> None:
