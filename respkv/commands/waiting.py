@@ -16,6 +16,7 @@ from respkv.commands.core.table import resolve, spec_keys
 from respkv.commands.streams.stream_groups import claimable, claimable_at_ms, find_group, note_poll
 from respkv.commands.streams.stream_ids import after, format_id, parse_id
 from respkv.commands.streams.streams import read_from, reading_of
+from respkv.constants.version import version_number
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.streams import Group, StreamValue
@@ -188,8 +189,13 @@ def seconds(text: bytes) -> float:
     return max(timeout_s, 0.0)
 
 
-def group_deleted_error(has_stream: bool) -> RespError:
-    """Returns the error for a blocked XREADGROUP whose group, or whole stream, has been deleted."""
+def group_deleted_error(error: RespError, redis_version: str, *, has_stream: bool) -> RespError:
+    """Returns the reply to a blocked XREADGROUP whose group, or whole stream, has been deleted.
+
+    `error` is the result of executing it again, which is what Redis does from 7.2 on.
+    """
+    if version_number(redis_version) >= 0x07_02_00:
+        return error
     if has_stream:
         return RespError("NOGROUP the consumer group this client was blocked on no longer exists")
     return RespError("UNBLOCKED the stream key no longer exists")
