@@ -326,7 +326,7 @@ def _import_as_replica(
     with ExitStack() as cleanup:
         following = Following(
             job.target, master_count=1 + len(others), only_database=job.only_database, tunables=job.tunables, warn=warn,
-            skips_unsupported=job.unsupported.skips,
+            skips_unsupported=job.unsupported.skips, replaces=job.replaces,
         )  # fmt: skip
         cleanup.enter_context(following)
         replications: list[Replication] = []

@@ -39,8 +39,9 @@ Ctrl-C, and then point clients at the new one. A server that refuses PSYNC needs
 --once, and must get no writes while it is copied with SCAN and DUMP.
 
 An existing key stops the import, unless --keep-existing or --replace is given.
-After an interruption, run it again: with one of these for a file, or with an
-emptied target for a running server, which may have deleted keys meanwhile.
+After an interruption, run it again with one of these for a file. For a running
+server, which may have deleted keys meanwhile, first delete what was copied.
+A flush at the old server deletes only what the import has copied.
 """
 
 EXPORT = """Writes all keys and functions to an RDB file, as a backup or for redis-server.

@@ -107,13 +107,15 @@ def _replay(source: Replication, *, skips_unsupported: bool) -> None:
     while not source.failure:
         assert time.monotonic() < deadline, "the thread that receives the stream has died"
         time.sleep(0.0005)
-    target: Any = mock.Mock(**{"now_ms.return_value": 0, "take_rejected.return_value": []})
+    target: Any = mock.Mock(
+        now_ms=int, take_rejected=list, repeating=lambda action: action(), call=lambda *_: 0, keys_in=lambda _: []
+    )
     with (
         mock.patch("respkv.admin.transfer.live.following.Target", return_value=target),
         mock.patch("respkv.admin.transfer.live.following.has_database", lambda _nodes, _tunables, number: number < 16),
         mock.patch("respkv.admin.transfer.live.skipping.key_positions", return_value=slice(1, 2)),
+        Following([], master_count=1, skips_unsupported=skips_unsupported) as following,
     ):
-        following = Following([], master_count=1, skips_unsupported=skips_unsupported)
         following.add_master(source)
         with (
             mock.patch.object(following, "_copy", side_effect=lambda _keys: following._stale.clear()),

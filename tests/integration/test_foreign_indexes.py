@@ -16,6 +16,7 @@ import pytest
 
 from respkv import cli
 from respkv.admin.client import Address, ClientError
+from respkv.admin.transfer.files import Declaration, Position
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Write
 from respkv.admin.transfer.rewriting import for_client
@@ -172,11 +173,13 @@ def test_changes_after_the_snapshot_are_followed(port: int, run: Run, file: Path
     warnings: list[str] = []
     with Following([Address(HOST, port)], master_count=1, skips_unsupported=True, warn=warnings.append) as following:
         following.add_master(Mock(consumed_offset=0, transactions=lambda: writes, rewind=list))
+        for command in (SHOP, ALIAS):
+            following.admit(Declaration(Position(), command))
         following.advance()
     assert declarations_at(Address(HOST, port)) == [(*SHOP, b"$.n", b"AS", b"n", b"NUMERIC")]
     assert ["'g:hash'" in warning for warning in warnings] == [True]
     with Following([Address(HOST, port)], master_count=1) as following:
-        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes, rewind=list))
+        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes[2:], rewind=list))
         with pytest.raises(ClientError, match=r"cannot import the search index 'g'.*--skip-unsupported"):
             following.advance()
 
@@ -207,13 +210,16 @@ def test_an_index_that_the_target_denies_stops_the_import(port: int, target: Wir
 
 def test_a_denied_deletion_of_a_library_stops_the_import(port: int, target: Wire) -> None:
     target("ACL SETUSER limited reset on >secret ~* +@all")
-    writes = [[Write(0, [b"FUNCTION", b"DELETE", b"absent"], 1)]]
+    code = b"#!lua name=lib\nredis.register_function('one', function() return 1 end)"
+    writes = [[Write(0, [b"FUNCTION", b"LOAD", b"REPLACE", code], 1)]]
     with Following([Address(HOST, port, "secret", "limited")], master_count=1) as following:
         following.add_master(Mock(consumed_offset=0, transactions=lambda: writes, rewind=list))
         following.advance()
         target("ACL SETUSER limited -function")
+        writes[:] = [[Write(0, [b"FUNCTION", b"DELETE", b"lib"], 2)]]
         with pytest.raises(ClientError, match="NOPERM"):
             following.advance()
+    assert target("FUNCTION DELETE lib") == b"OK"
 
 
 def test_an_import_that_cannot_check_for_evictions_does_not_begin(target: Wire, run: Run, file: Path) -> None:

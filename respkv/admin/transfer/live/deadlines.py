@@ -64,7 +64,7 @@ class Deadlines:
         self._databases: defaultdict[int, _Database] = defaultdict(_Database)
 
     def restored(self, database: int, key: bytes, expire_ms: int, payload: bytes | None) -> None:
-        """Records a key that was replaced by a DUMP payload, or deleted (None). `expire_ms` is 0 for no expiry."""
+        """Records a key that was replaced or deleted. `expire_ms` is 0 for no expiry. Only a hash needs a `payload`."""
         self._databases[database].put(key, expire_ms or NEVER, _field_deadlines(payload))
 
     def safe_until(self, database: int, command: Sequence[bytes], keys: Sequence[bytes]) -> int:

@@ -8,6 +8,7 @@ replaying a write might give another result than it had at the source, its keys 
 - A key or hash field may have expired at the target before the write arrived (`respkv.admin.transfer.live.deadlines`).
 - The key has moved to another master, and the replication streams of two masters have no order between them.
 - The target rejected the write, or the write also names a key that is stale.
+- The write names a key of the target's own. The copy then decides whether the source has that key too.
 - The write creates a Bloom filter, whose parameters may come from the source's configuration.
 - The target did not confirm a SWAPDB of the key's database.
 - A failover of the source has discarded the write.
@@ -25,26 +26,26 @@ from functools import partial
 from itertools import islice
 from typing import Final, Self
 
-import hiredis
 import msgspec
 
 from respkv.admin.client import Address, ClientError, Outcome, is_transient, outcome_of
 from respkv.admin.transfer.declarations import Command
-from respkv.admin.transfer.files import Declaration, Item, Key, Library, unsupported_type_in
+from respkv.admin.transfer.files import Item, Key, Library, unsupported_type_in
 from respkv.admin.transfer.live.batches import PlannedWrite, ReplayBatch, WriteGroup
 from respkv.admin.transfer.live.deadlines import NEVER, Deadlines
+from respkv.admin.transfer.live.imported_definitions import ImportedDefinitions
+from respkv.admin.transfer.live.imported_keys import ImportedKeys
 from respkv.admin.transfer.live.protocol import interpreting
 from respkv.admin.transfer.live.replication import Replication, Write
 from respkv.admin.transfer.live.skipping import Skipping, is_unsupported
 from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databases, without_filter_creation
 from respkv.admin.transfer.source import CannotContinue, KeyState, Redirect, read_keys, unknown_master
 from respkv.admin.transfer.target.connection import Target, TargetUnavailable, has_database
-from respkv.admin.transfer.target.indexes import changes_indexes, replay_index_change
+from respkv.admin.transfer.target.indexes import changes_indexes
 from respkv.admin.transfer.target.pieces import restoring
 from respkv.admin.transfer.target.unsupported import unsupported_name, unsupported_reason
 from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.keyspace.hash_slot import slot_of
-from respkv.replies.errors import KnownError
 from respkv.system.clock import SYSTEM_CLOCK
 from respkv.text.printable import counted, printable
 
@@ -55,6 +56,7 @@ _CLOCK_SKEW_MS: Final = 2000  # a leader expires keys by its own clock if that i
 _REDIRECTS_MAX: Final = 5
 _RETRY_S: Final = 1.0
 _FLUSHING: Final = (b"FLUSHALL", b"FLUSHDB")
+_SCRIPTS: Final = frozenset((b"EVAL", b"EVALSHA"))  # Redis before 7.0 may replicate these instead of their writes
 
 
 @dataclass(eq=False)
@@ -103,18 +105,14 @@ class _Holders:
         return slot not in self._migrated_slots or (not deletes and self.holder(key) is master)
 
 
-def _is_done(reply: object) -> bool:
-    """Whether a write without keys has had its effect. Another master may have deleted a library first."""
-    return not isinstance(reply, hiredis.ReplyError) or KnownError.of(reply) is KnownError.NO_SUCH_LIBRARY
-
-
 class Following:
     """Replays the writes of one server, or of all masters of a Redis Cluster, on the target's `nodes`.
 
-    Raises ClientError when the import cannot continue.
+    Raises ClientError or FileError when the import cannot continue.
 
     With `only_database`, writes to the other databases are ignored. `warn` reports the search commands and the data
-    that `skips_unsupported` omits (`respkv.admin.transfer.live.skipping`).
+    that `skips_unsupported` omits (`respkv.admin.transfer.live.skipping`). `replaces` lets the source overwrite the
+    target's own keys and definitions.
     """
 
     def __init__(
@@ -124,6 +122,7 @@ class Following:
         master_count: int,
         only_database: int | None = None,
         skips_unsupported: bool = False,
+        replaces: bool = False,
         tunables: Tunables = DEFAULT_TUNABLES,
         warn: Callable[[str], None] = lambda _text: None,
     ) -> None:
@@ -138,6 +137,8 @@ class Following:
         self._masters: list[_Master] = []
         self._holders = _Holders() if master_count > 1 else None
         self._deadlines = Deadlines()
+        self._imported_keys = ImportedKeys(replaces=replaces)
+        self._imported_definitions = ImportedDefinitions(replaces=replaces)
         self._skipping = Skipping(partial(has_database, nodes, tunables), warn) if skips_unsupported else None
         self._only_database = only_database
         self._databases = {only_database or 0}
@@ -170,20 +171,27 @@ class Following:
         The newest master is that of the last `add_master` call.
         """
         master = self._masters[-1]
-        if isinstance(item, Declaration):
-            return self._definitions.setdefault(item.command, master) is master
-        if isinstance(item, Library):
-            return self._definitions.setdefault(item.payload, master) is master
-        self._databases.add(item.position.database)
-        if self._holders and not self._holders.accepts(master, item.name):
-            self._mark_stale([item.name])
+        if isinstance(item, Key):
+            if is_admitted := self._admit_key(master, item):
+                self._imported_keys.add(item.position.database, item.name)
+            return is_admitted
+        self._imported_definitions.add(item)
+        return (
+            self._definitions.setdefault(item.payload if isinstance(item, Library) else item.command, master) is master
+        )
+
+    def _admit_key(self, master: _Master, key: Key) -> bool:
+        self._databases.add(key.position.database)
+        if self._holders and not self._holders.accepts(master, key.name):
+            self._mark_stale([key.name])
             return False
-        self._deadlines.restored(item.position.database, item.name, item.expire_ms, item.payload)
+        payload = key.payload if key.string is None else None  # building it is costly, and a string has no fields
+        self._deadlines.restored(key.position.database, key.name, key.expire_ms, payload)
         return True
 
     def skip(self, key: Key) -> None:
         """Records a key of the newest master's RDB snapshot whose value is unsupported."""
-        if self._skipping and self.admit(msgspec.structs.replace(key, expire_ms=0)):
+        if self._skipping and self._admit_key(self._masters[-1], msgspec.structs.replace(key, expire_ms=0)):
             self._skipping.add(key.position.database, key.name)
 
     def advance(self) -> bool:
@@ -248,6 +256,8 @@ class Following:
             else:
                 keys = keys_of(write.command)
             planned = self._plan(master, write, keys, now_ms) if keys else None
+        if write.command[0] in _SCRIPTS:
+            self._target.repeating(lambda: self._imported_keys.check_script(self._target))
         if not keys:
             self._execute(batch.take())
             self._execute_keyless(master, write)
@@ -312,20 +322,23 @@ class Following:
     def _execute(self, groups: list[WriteGroup]) -> None:
         """Replays `groups` of consecutive writes at the target, each as a transaction if that is needed and supported.
 
-        The keys of a write that is rejected, or may have executed after its `safe_until_ms`, become stale. So do all
-        keys of later writes that use one of them.
+        The keys of a write that is withheld or rejected, or may have executed after its `safe_until_ms`, become stale.
+        So do all keys of later writes that use one of them.
         """
         all_planned = [planned for group in groups for planned in group.writes]
         if not all_planned:
             return
         target = self._target
+        withheld = target.repeating(lambda: self._imported_keys.claim_writes(target, all_planned))
         try:
             has_transactions = any(group.needs_transaction for group in groups) and target.has_transactions()
             for group in groups:
                 commands = [
-                    (each.write.database, without_filter_creation(each.write.command), each) for each in group.writes
+                    (each.write.database, without_filter_creation(each.write.command), each)
+                    for each in group.writes
+                    if each.write.end not in withheld
                 ]
-                if has_transactions and group.needs_transaction:
+                if commands and has_transactions and group.needs_transaction:
                     target.add_transaction(commands)
                 else:
                     for command in commands:
@@ -337,18 +350,24 @@ class Following:
             self._mark_stale(key for planned in all_planned for key in planned.keys)
             return
         now_ms = max(now_ms, SYSTEM_CLOCK.unix_ms())  # the connected node's clock may be the wrong one
-        rejected = {planned.write.end for planned in target.take_rejected() if planned}
+        rejected = withheld | {planned.write.end for planned in target.take_rejected() if planned}
         wrong: set[bytes] = set()
         for write, keys, safe_until_ms in all_planned:
             if safe_until_ms <= now_ms + _CLOCK_SKEW_MS or write.end in rejected or not wrong.isdisjoint(keys):
                 wrong.update(keys)
         self._mark_stale(wrong)
+        self._imported_keys.forget_deleted(all_planned, wrong)
 
     def _execute_keyless(self, master: _Master, write: Write) -> None:
-        """Executes FLUSHALL, SWAPDB, FUNCTION and the like. An error is fatal, except for SWAPDB."""
+        """Applies FLUSHALL, SWAPDB, FUNCTION and the like to what is imported. An error is fatal, except for SWAPDB."""
         name = write.command[0]
+        if name == b"FUNCTION":
+            self._imported_definitions.replay_function(self._target, write.command)
+            return
+        if [word.upper() for word in write.command[:2]] == [b"SCRIPT", b"FLUSH"]:
+            return  # other clients may need their scripts, and a surplus one does no harm
         if changes_indexes(write.command):
-            if unsupported := replay_index_change(self._target, write.command):
+            if unsupported := self._imported_definitions.replay_search(self._target, write.command):
                 if not self._skipping:
                     raise CannotContinue(f"cannot import {unsupported}", alternative=", and with --skip-unsupported")
                 self._warn(f"skipping {unsupported}")
@@ -358,36 +377,58 @@ class Following:
         self._deadlines.record_keyless(write.database, write.command)
         if self._skipping:
             self._skipping.record_keyless(write)
-        if name != b"FUNCTION":
-            self._mark_stale([key for key, offset in master.copied.items() if offset >= write.end])
+        self._mark_stale([key for key, offset in master.copied.items() if offset >= write.end])
         if name == b"SWAPDB":
             self._swap(write)
-            return
+        elif name in _FLUSHING:
+            self._flush(write.database if name == b"FLUSHDB" else None)
+        else:
+            self._execute_once(write)
+
+    def _execute_once(self, write: Write) -> None:
+        name = write.command[0]
         while True:
             try:
-                self._target.call(write.database, write.command, None, _is_done)
+                self._target.add(write.database, write.command, None)
+                self._target.flush()
                 return
             except TargetUnavailable as error:
-                if outcome_of(error.code) is Outcome.UNKNOWN and name not in (*_FLUSHING, b"FUNCTION", b"SCRIPT"):
+                if outcome_of(error.code) is Outcome.UNKNOWN and name != b"SCRIPT":
                     shown = name.decode(errors="replace")
                     raise CannotContinue(f"it is unknown whether the target executed {shown}") from None
                 self._target.reconnect()
+
+    def _flush(self, database: int | None) -> None:
+        """Deletes what is imported in `database`, or in all. The flush itself would also delete the target's own."""
+        if not database:
+            self._imported_definitions.drop_indexes(self._target)
+        self._target.repeating(lambda: self._imported_keys.flush(self._target, database))
 
     def _swap(self, write: Write) -> None:
         """Executes SWAPDB. If the outcome is unknown or the target rejects it, all keys of both databases become stale.
 
         The target rejects it if the databases have too many keys.
         """
-        target = self._target
+        target, databases = self._target, other_databases(write.command)
+        if databases[0] == databases[1]:
+            return
+        target.repeating(lambda: self._imported_keys.check_swap(target, databases))
         try:
             target.add(write.database, write.command, None, may_fail=True)
             target.flush()
             if not target.take_rejected():
+                self._imported_keys.swap(*databases)
                 return
         except TargetUnavailable:
             target.reconnect()
-        databases = other_databases(write.command)
-        target.repeating(lambda: self._mark_stale(key for database in databases for key in target.keys_in(database)))
+        for database in databases:
+            target.repeating(partial(self._mark_database_stale, database))
+
+    def _mark_database_stale(self, database: int) -> None:
+        for keys in self._target.keys_in(database):
+            self._mark_stale(keys)
+            for key in keys:
+                self._imported_keys.add(database, key)
 
     # --- copying stale keys ---
 
@@ -404,19 +445,29 @@ class Following:
         for key, (_, state) in states.items():
             self._omit_unsupported(key, state)
         try:
-            for key, (_, state) in states.items():
-                for database, (expire_ms, payload) in state.values.items():
-                    if unsupported_name(key):  # it was skipped, and the target refuses even its DEL
-                        continue
-                    commands = restoring(key, expire_ms, payload, replaces=True) if payload else [("DEL", key)]
-                    for command in commands:
-                        self._target.add(database, command, None)
-            self._target.flush()
+            for database in sorted(self._databases):
+                values = {key: state.values[database] for key, (_, state) in states.items() if database in state.values}
+                self._write_copies(database, values)
         except TargetUnavailable:
             self._target.reconnect()
             return
         for key, (master, state) in states.items():
             self._record_copy(key, master, state)
+
+    def _write_copies(self, database: int, values: dict[bytes, tuple[int, bytes | None]]) -> None:
+        """Writes the keys that the source has in `database`, and deletes those of the others that are imported."""
+        target, imported = self._target, self._imported_keys
+        imported.claim_copies(target, database, [key for key, (_, payload) in values.items() if payload])
+        deleted = []
+        for key, (expire_ms, payload) in values.items():
+            if payload:
+                for command in restoring(key, expire_ms, payload, replaces=True):
+                    target.add(database, command, None)
+            elif imported.has(database, key) and not unsupported_name(key):  # the target refuses even its DEL
+                target.add(database, ("DEL", key), None)
+                deleted.append(key)
+        target.flush()
+        imported.remove(database, deleted)
 
     def _omit_unsupported(self, key: bytes, state: KeyState) -> None:
         """Makes the unsupported values in `state` absent. Raises CannotContinue if they may not be skipped."""
@@ -473,5 +524,6 @@ class Following:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._imported_keys.close()
         if self._connection:
             self._connection.close()

@@ -171,6 +171,12 @@ class Target(Generic[T]):
 
     def call(self, database: int, command: Sequence[Any], tag: T, accepts: OnReply = lambda _reply: True) -> Any:
         """Sends the command and returns its reply, which may be an error that the caller `accepts`."""
+        return self.call_all(database, [command], tag, accepts)[0]
+
+    def call_all(
+        self, database: int, commands: Sequence[Sequence[Any]], tag: T, accepts: OnReply = lambda _reply: True
+    ) -> list[Any]:
+        """Works like `call`, for several commands that do not depend on each other."""
         replies = []
 
         def on_reply(reply: Any) -> bool:
@@ -179,9 +185,10 @@ class Target(Generic[T]):
 
         self.flush()
         self.select(database, tag)
-        self.add(database, command, tag, on_reply=on_reply)
+        for command in commands:
+            self.add(database, command, tag, on_reply=on_reply)
         self.flush()
-        return replies[0]
+        return replies
 
     def select(self, database: int, tag: T) -> None:
         """Selects `database` and waits for the reply, because commands behind a refused SELECT would use another."""
@@ -282,13 +289,12 @@ class Target(Generic[T]):
             self._has_transactions = isinstance(replies[-1], list)
         return self._has_transactions
 
-    def keys_in(self, database: int) -> Iterator[bytes]:
-        """Yields the names of all keys in `database`. Call it only after `flush`."""
+    def keys_in(self, database: int) -> Iterator[list[bytes]]:
+        """Yields the names of all keys in `database`, in batches. Call it only after `flush`."""
         with _as_target_error():
             self._link.call("SELECT", str(database))
             self._database = database
-            for keys in self._link.scan(["SCAN"], "COUNT", _SCAN_KEYS):
-                yield from keys
+            yield from self._link.scan(["SCAN"], "COUNT", _SCAN_KEYS)
 
     def try_select(self, database: int) -> bool:
         """Selects `database`, or returns False if the target does not have it. Call it only after `flush`."""
