@@ -59,6 +59,19 @@ def test_a_copied_user_keeps_its_password_and_rules(run, target):
     assert all("NOPERM" in str(each) for each in target.ask([("GET", "other"), ("SET", "billing:1", 2)]))
 
 
+def test_a_user_who_could_not_replicate_does_not_gain_backup(run, source, target):
+    users = {
+        "app": ("~*", "+@all", "-sync", "-psync"),
+        "selector": ("+get", "(~* +@admin -psync)"),
+        "replica": ("~*", "+@all", "-acl"),
+    }
+    source.checked([("ACL", "SETUSER", name, "on", ">x", *rules) for name, rules in users.items()])
+    run("--users")
+    allowed = [name for name in users if target("ACL", "DRYRUN", name, "BACKUP", "BEGIN", 0) == b"OK"]
+    assert allowed == ["replica"]
+    assert "warning" not in run("--users", "--keep-existing")  # the denial is no difference
+
+
 def test_rules_may_name_server_commands(source, target):
     """It needs a new process, because this one has loaded all commands."""
     source("ACL", "SETUSER", "watcher", "on", ">x", "+info", "+role", "+client|list")
