@@ -30,7 +30,7 @@ from respkv.admin.transfer.target.evictions import failing_on_eviction
 from respkv.admin.transfer.target.standby import refuse_standby
 from respkv.admin.transfer.target.tally import Tally
 from respkv.admin.transfer.target.unsupported import Unsupported
-from respkv.admin.transfer.users import restore_users
+from respkv.admin.transfer.users import refuse_changed_users, restore_users
 from respkv.cli.backup import destination_of
 from respkv.cli.backup_list import describe_periods, report_bad_objects
 from respkv.cli.output import failed, print_error, progress, say, warn
@@ -125,6 +125,8 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
                 file.flush()
             completed = records.check(own, url, allows_existing=allows_existing)
             check_target(address, scope, contents, allows_existing=allows_existing, databases=flushed)
+            if contents.users and not allows_existing:
+                refuse_changed_users(contents.users, address)
             job = Import(
                 nodes_of(address), Unsupported(print_error, skips=False), replaces, keeps_existing, None, Tally(),
                 tunables,

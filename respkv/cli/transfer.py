@@ -42,7 +42,7 @@ from respkv.admin.transfer.target.indexes import declarations_to_copy
 from respkv.admin.transfer.target.standby import refuse_standby
 from respkv.admin.transfer.target.tally import Tally, how_to_complete
 from respkv.admin.transfer.target.unsupported import Unsupported
-from respkv.admin.transfer.users import UserPlan, plan_users, restore_users, stored_users
+from respkv.admin.transfer.users import UserPlan, plan_users, refuse_changed_users, restore_users, stored_users
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
 from respkv.cli.import_users import copy_users, name_omitted_users
 from respkv.cli.incomplete import refuse_incomplete
@@ -207,6 +207,8 @@ def _import_file(path: Path | None, job: Import, *, with_users: bool) -> None:
         stored = stored_users(file)
         if with_users and stored is None:
             raise FileError(f"{name} has no ACL users; only `respkv export --users` includes them")
+        if with_users and stored is not None and not (job.replaces or job.keeps_existing):
+            refuse_changed_users(stored, job.target[0])
         job.copy(file, name)
         job.report()
     if with_users and stored is not None:

@@ -119,9 +119,14 @@ def test_the_user_of_the_operators_certificate_never_changes(source, tmp_path, c
         assert "kept the existing users 'operator'" in capsys.readouterr().err
 
 
-def test_the_users_of_a_backup_name_those_that_they_replace(source, target, tmp_path, capsys):
-    target(*BILLING)
+def test_the_users_of_a_backup_change_existing_ones_only_with_replace(source, target, tmp_path, capsys):
+    target.checked([BILLING, ("SET", "key", 1)])
     assert main(["export", str(tmp_path / "backup.rdb"), "--users", "--url", target.url]) == 0
     target("ACL", "SETUSER", "billing", "off")
-    assert main(["import", str(tmp_path / "backup.rdb"), "--users", "--url", target.url]) == 0
+    target("DEL", "key")
+    words = ["import", str(tmp_path / "backup.rdb"), "--users", "--url", target.url]
+    assert main(words) == 1
+    assert "users 'billing' with other passwords or rules" in capsys.readouterr().err
+    assert (target("DBSIZE"), b"off" in target("ACL", "GETUSER", "billing")[1]) == (0, True)
+    assert main([*words, "--replace"]) == 0
     assert "replacing the existing users 'billing'\n" in capsys.readouterr().err

@@ -14,7 +14,7 @@ from typing import IO, Final, NamedTuple
 
 from respkv.acl.catalog import catalog
 from respkv.acl.selector import Selector
-from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, is_about_credentials, merged
+from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, default_user, is_about_credentials, merged
 from respkv.admin.client import Address, ClientError, ignoring_refusal
 from respkv.admin.transfer.files import aux_field
 from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
@@ -52,22 +52,48 @@ def restore_users(
     it is restored if that protects an open server. If it would open a protected one, only its permissions are restored.
     `warn` receives the names of the existing users that change.
     """
-    users = _rules_by_name(text)
-    is_open = {b"on", b"nopass"} <= set(users.get(DEFAULT, ()))
-    is_target_open = not lacks_password(replace(address, user="", password=""))
+    users, is_target_open = _rules_by_name(text), _is_open(address)
     if keeps_existing:
         with ReadingPipeline(address) as server:
             for name in server.call("ACL", "USERS"):
-                if name != DEFAULT or is_open or not is_target_open:
+                if name != DEFAULT or not (is_target_open and _has_protected_default(users)):
                     users.pop(name, None)
     with ignoring_refusal():
         if changed := _differing(users, _rules_by_name(fetch_users(address))):
             warn(f"replacing the existing users {listed(changed)}")
-    users = {name: [*_RESET, *rules] for name, rules in users.items()}
-    if is_open and DEFAULT in users and not is_target_open:
-        users[DEFAULT] = [rule for rule in users[DEFAULT] if rule not in (b"resetpass", b"on", b"nopass")]
-    _set_users(users, address)
+    _set_users(_restoring_rules(users, is_target_open=is_target_open), address)
     return len(users)
+
+
+def refuse_changed_users(text: bytes, address: Address) -> None:
+    """Raises ClientError if `restore_users` would change an existing user, other than the initial `default`."""
+    existing = _users_at(address)
+    users = _restoring_rules(_rules_by_name(text), is_target_open=_is_open(address))
+    if _effect(DEFAULT, existing.get(DEFAULT, ())) == default_user().effect:
+        users.pop(DEFAULT, None)
+    after = {name: [*existing[name], b"alldbs", *rules] for name, rules in users.items() if name in existing}
+    if names := _differing(after, existing):
+        raise ClientError(
+            f"the target has the users {listed(names)} with other passwords or rules; --replace overwrites them, and "
+            "--keep-existing keeps them",
+            "ERR",
+        )
+
+
+def _is_open(address: Address) -> bool:
+    return not lacks_password(replace(address, user="", password=""))
+
+
+def _has_protected_default(users: Mapping[bytes, list[bytes]]) -> bool:
+    return not {b"on", b"nopass"} <= set(users.get(DEFAULT, ()))
+
+
+def _restoring_rules(users: Mapping[bytes, list[bytes]], *, is_target_open: bool) -> dict[bytes, list[bytes]]:
+    """Returns the arguments of ACL SETUSER for each of the `users`."""
+    found = {name: [*_RESET, *rules] for name, rules in users.items()}
+    if not (is_target_open or _has_protected_default(users)):
+        found[DEFAULT] = [rule for rule in found[DEFAULT] if rule not in (b"resetpass", b"on", b"nopass")]
+    return found
 
 
 class UserPlan(NamedTuple):
