@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container
+from collections.abc import Callable, Collection, Container
 from typing import Final
 
 from respkv.admin.backup.restoring import Contents, RestoreScope
 from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
-from respkv.admin.client import Address, ClientError
+from respkv.admin.client import Address, ClientError, parse_info
 from respkv.admin.overview import gather
-from respkv.admin.transfer.definitions import by_name
+from respkv.admin.transfer.definitions import by_name, is_server_failure, read_indexes, read_libraries
 from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.source import is_cluster
 from respkv.admin.transfer.target.copying import libraries_at
@@ -78,9 +78,28 @@ def check_standby(target: Address, scope: RestoreScope, histories: Container[str
 
 
 def check_empty(target: Address, scope: RestoreScope) -> None:
-    """Raises ClientError if `target` has selected keys, and so cannot become a standby."""
+    """Raises ClientError if `target` has selected keys or definitions, which a standby would lose."""
     remedy = "check --url; a new standby must have none of the selected keys"
     check_target(target, scope, Contents(), allows_existing=False, remedy=remedy)
+    with ReadingPipeline(target) as server:
+        if scope.with_functions and _has_any(server, lambda: read_libraries(server.ask), "number_of_libraries"):
+            raise ClientError(
+                "the target has function libraries of its own; check --url, and delete them or add --no-functions"
+            )
+        if scope.with_indexes and _has_any(
+            server, lambda: read_indexes(server.ask).commands, "search_number_of_indexes"
+        ):
+            raise ClientError("the target has search indexes of its own; check --url, and drop them")
+
+
+def _has_any(server: ReadingPipeline, read: Callable[[], Collection[bytes]], info_field: str) -> bool:
+    """Whether `read` finds a definition. The user of an archive follower may only be able to count them."""
+    try:
+        return bool(read())
+    except ClientError as error:
+        if is_server_failure(error):
+            raise
+        return parse_info(server.text("INFO", "everything")).get(info_field, "0") != "0"
 
 
 def _cluster_port(target: Address) -> ClientError:

@@ -1,6 +1,6 @@
 """Compares a standby's definitions with those of the mirror. Every function may raise `StandbyError`.
 
-A standby may have definitions of its own, which only a resynchronization removes.
+A new standby has none of the selected definitions. One that a client of Redis adds later is no difference.
 """
 
 from __future__ import annotations
