@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -25,6 +25,7 @@ from respkv.admin.transfer.definitions import libraries_in
 from respkv.admin.transfer.dumping import DumpedKey, live_keys
 from respkv.admin.transfer.export.exporting import write_keys
 from respkv.admin.transfer.files import Output, Writer
+from respkv.admin.transfer.key_names import KeyNames
 from respkv.admin.transfer.users import AUX_FIELD
 from respkv.commands.core.glob import key_matcher
 from respkv.keyspace.collections.hashes import HashValue
@@ -87,7 +88,7 @@ class _Part(NamedTuple):
     ahead_ms: int
     databases: Collection[int]
     time_us: int
-    written: defaultdict[int, set[bytes]] | None = None
+    written: defaultdict[int, KeyNames] | None = None
 
 
 class Restore:
@@ -118,7 +119,7 @@ class Restore:
         self._done, self._total = 0.0, 0
 
     def write(self, output: Output, on_progress: OnProgress) -> Contents:
-        """Writes the RDB file. Raises `ArchiveError`, `DestinationError`, and the OSError of `output`."""
+        """Writes the RDB file. Raises `ArchiveError`, `DestinationError`, FileError, and the OSError of `output`."""
 
         def advance(amount: float) -> None:
             self._done += amount
@@ -157,9 +158,10 @@ class Restore:
                 ahead_ms, burst = replay.ahead_ms(shard, engine), self._burst
                 yield _Part(engine, ahead_ms, () if burst else self._scope.databases, self._point.time_us)
                 if burst:
-                    written = defaultdict[int, set[bytes]](set) if burst.flush_count > 1 else None
-                    for databases, time_us in replay_burst(self._catalog, burst, shard, engine, replay.states):
-                        yield _Part(engine, ahead_ms, databases, time_us, written)
+                    with _names_by_database() as names:
+                        written = names if burst.flush_count > 1 else None
+                        for databases, time_us in replay_burst(self._catalog, burst, shard, engine, replay.states):
+                            yield _Part(engine, ahead_ms, databases, time_us, written)
 
     def _begin(self, output: Output, first_shard: Db) -> Writer:
         if self._scope.with_users:
@@ -193,9 +195,17 @@ class Restore:
                 self._contents.expired_count += 1
 
 
-def _without_repeats(keys: Iterator[DumpedKey], written: defaultdict[int, set[bytes]]) -> Iterator[DumpedKey]:
+@contextmanager
+def _names_by_database() -> Iterator[defaultdict[int, KeyNames]]:
+    with ExitStack() as cleanup:
+        yield defaultdict(lambda: cleanup.enter_context(closing(KeyNames())))
+
+
+def _without_repeats(keys: Iterator[DumpedKey], written: defaultdict[int, KeyNames]) -> Iterator[DumpedKey]:
+    flushed_before = set(written)  # only these databases need a lookup, because one part has no key twice
     for key in keys:
-        if key.name not in (names := written[key.database]):
+        names = written[key.database]
+        if key.database not in flushed_before or names.missing([key.name]):
             names.add(key.name)
             yield key
 

@@ -11,7 +11,8 @@ from respkv import cli
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.flushes import flushes_of
 from respkv.admin.backup.times import format_time
-from respkv.admin.transfer import files
+from respkv.admin.transfer import files, key_names
+from respkv.admin.transfer.key_names import KeyNames
 from respkv.cli import restore
 from respkv.keyspace import rdb
 from tests.sim.archiver import SimArchiver, archived
@@ -148,3 +149,16 @@ def test_several_flushdb_that_empty_the_only_shard_are_archived_with_their_datab
         call.pipeline("MULTI", "FLUSHALL", "FLUSHDB", "EXEC")
         archiver.catch_up(2)
         assert [flush.databases for _, flush in flushes_of(Catalog.read(archiver.archive))] == [(1, 2, 3), None]
+
+
+@pytest.mark.slow
+def test_the_names_that_a_burst_has_deleted_are_not_all_kept_in_memory(site, monkeypatch):
+    held, add = [], KeyNames.add
+    monkeypatch.setattr(key_names, "_RECENT_NAMES_MAX", 4)
+    monkeypatch.setattr(KeyNames, "add", lambda names, name: (add(names, name), held.append(len(names._recent))))
+    tags = tuple(f"{TAGS[0]}{number}" for number in range(15))
+    for value, count in (("old", 10), ("new", 15)):
+        site.databases[1].mset(dict.fromkeys(tags[:count], value))
+        site.databases[1].flushdb()
+    assert site.undo() == keys("old", 1, tags=TAGS + tags[:10]) | keys("new", 1, tags=tags[10:])
+    assert max(held) < 4
