@@ -80,6 +80,22 @@ class _FlowControlledTransport(Transport):
     def has_hung_up(self) -> bool:
         return b"" in self._input
 
+    @property
+    def waiting_bytes(self) -> int:
+        return sum(map(len, self._input))
+
+    @property
+    def unacknowledged_bytes(self) -> int:
+        return len(self._discarded)
+
+    def leave(self) -> None:
+        self.is_orphaned = True
+        if self.unsent:
+            self.abort()
+        else:
+            self.unsent = None
+            self.arrive(b"")
+
     def arrive(self, data: bytes) -> None:
         self._input.append(data)
         self._read()
@@ -176,7 +192,21 @@ class Socket:
 
     @property
     def is_closed(self) -> bool:
-        return self._transport.closed or self.node.process_number != self._process_number
+        return self._transport.closed or self.has_lost_process
+
+    @property
+    def has_lost_process(self) -> bool:
+        return self.node.process_number != self._process_number
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the close of `leave` has reached the node's kernel."""
+        return self._transport.is_orphaned
+
+    @property
+    def waiting_bytes(self) -> int:
+        """The input that has arrived, and that the server has not read."""
+        return self._transport.waiting_bytes
 
     @property
     def unread(self) -> bytes:
@@ -235,6 +265,10 @@ class Socket:
         """Closes as a client without unread replies does: its FIN follows its input, and a reply causes a reset."""
         self._transport.is_orphaned = True
         self.shutdown(0)
+
+    def leave(self) -> None:
+        """Closes as a real socket does: with a reset if replies are unread, and otherwise quietly."""
+        self._at_server(self._transport.leave)
 
     def close(self) -> None:
         """Resets the connection once the server has received what was sent."""
