@@ -11,12 +11,12 @@ from zlib import crc32
 
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.suspension import SLICE_S
-from respkv.server.clients.connection import Connection
 from respkv.server.dispatch import runner, windows
 from respkv.shard.overload import budget, costs, line
 from respkv.shard.pipeline.batching import batcher, splitting
 from respkv.shard.pipeline.forwarding import forward_client
 from respkv.shard.state import executor
+from tests.sim.kernel import report_socket_states
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -51,12 +51,7 @@ def charge(world: World, cost_s: Callable[[Spec, list[bytes]], float]) -> None:
             left_s -= SLICE_S
         return function(db, args, context)
 
-    def has_departed(self: Connection) -> bool:
-        """Adds what the kernel would report for a socket that is not being read."""
-        return original(self) or (not self.flow.is_reading and getattr(self.transport, "has_hung_up", False))
-
-    original = vars(Connection)["has_departed"].fget
-    world.patches.enter_context(patch.object(Connection, "has_departed", property(has_departed)))
+    report_socket_states(world)
     executor._direct.cache_clear()
     world.patches.callback(executor._direct.cache_clear)
     for spec in set(COMMANDS.values()):

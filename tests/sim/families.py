@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.sim.checks.catalog import Check
 from tests.sim.parameters import (
     BANKS_FROM,
+    BULK_SENDERS_FROM,
     CHANGES_FROM,
     COLD_FROM,
     COMBINED_FROM,
@@ -100,6 +101,7 @@ FAMILIES = {
     ),
     "read bursts": (READ_BURSTS_FROM + 224, 1, ("read group",)),
     "stable leader": (STABLE_LEADER_FROM + 2, 4, (Check.LEADER_STAYS,)),
+    "bulk senders": (BULK_SENDERS_FROM, 8, (Check.DEPARTED_WRITES, Check.UNREAD_PIPELINES, Check.DEPARTED_PREFIX)),
     "banks": (
         BANKS_FROM + 4,
         12,

@@ -90,6 +90,7 @@ OVERLOAD_FROM = 1_200_000_000  # the first seed in which commands take time
 READ_BURSTS_FROM = 1_300_000_000  # the first seed that may have simultaneous MGETs
 STABLE_LEADER_FROM = 1_400_000_000  # the first seed in which only a follower's links fail
 BANKS_FROM = 1_500_000_000  # the first seed in which scripts move money between shards
+BULK_SENDERS_FROM = 1_590_000_000  # the first of those seeds with clients that send before they read
 ALL_FEATURES_FROM = 1_600_000_000  # the first seed after the families
 
 
@@ -152,6 +153,7 @@ FEATURES = {
     "no following": Feature(0.2, shared_from=BANKS_FROM),  # likewise
     "slow scripts": Feature(0.6, shared_from=BANKS_FROM),  # likewise
     "script faults": Feature(0.7, shared_from=BANKS_FROM),  # likewise
+    "bulk senders": Feature(0.3, range(BULK_SENDERS_FROM, ALL_FEATURES_FROM)),
 }
 
 
@@ -403,7 +405,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
     else:
         parameters = _with_other_families(_with_variations(parameters, seed), seed)
         parameters = _with_read_bursts(_with_overload(_with_client_tasks(parameters, seed), seed), seed)
-        parameters = _with_late_writes(_with_cross_shard_scripts(parameters, seed), seed)
+        parameters = _with_bulk_senders(_with_late_writes(_with_cross_shard_scripts(parameters, seed), seed), seed)
     return _with_stable_leader(parameters) if parameters.leader_stays else parameters
 
 
@@ -712,6 +714,18 @@ def _with_late_writes(parameters: Parameters, seed: int) -> Parameters:
     return replace(
         parameters,
         tasks=parameters.tasks + ("overwriter",) * 3 + ("taker",) * 2,
+        kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),
+        faults=parameters.faults | {"stalled link": 0.3 * sum(parameters.faults.values())},
+    )
+
+
+def _with_bulk_senders(parameters: Parameters, seed: int) -> Parameters:
+    """Adds clients that send before they read or leave, and links that keep their input waiting."""
+    if not has(seed, "bulk senders") or parameters.loses_copies or parameters.inherits:
+        return parameters
+    return replace(
+        parameters,
+        tasks=parameters.tasks + ("bulk sender",) * 2,
         kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),
         faults=parameters.faults | {"stalled link": 0.3 * sum(parameters.faults.values())},
     )

@@ -20,6 +20,7 @@ from tests.sim.faults.script_faults import ScriptFaults
 from tests.sim.faults.spools import SpoolFaults
 from tests.sim.faults.timeline import FaultSampler
 from tests.sim.parameters import choose
+from tests.sim.workloads import bulk_senders
 from tests.sim.workloads.changes import Operator
 from tests.sim.workloads.clients import Client
 from tests.sim.workloads.connection_order import OrderWorkload
@@ -113,6 +114,8 @@ def _run(world: World) -> None:
         ColdFaults(world).start()
     if parameters.cost_s:
         costs.charge_at_random(world)
+    if "bulk sender" in parameters.tasks:
+        bulk_senders.prepare(world)
     world.start()
     if parameters.cross_shard or parameters.tasks or parameters.loses_copies:
         _await_newest_version(world)

@@ -63,6 +63,9 @@ class Check(StrEnum):
     DROPPED_COMMANDS = "dropped commands"
     LATE_WRITES = "writes after a timeout"
     POPS = "popped elements arrive"
+    UNREAD_PIPELINES = "pipelines sent before reading"
+    DEPARTED_PREFIX = "prefix of an abandoned pipeline"
+    DEPARTED_WRITES = "writes after an abandoned pipeline"
 
 
 def _has_task(name: str) -> Callable[[Parameters], bool]:
@@ -119,6 +122,9 @@ _NEEDS: dict[Check, Callable[[Parameters], object]] = {
     Check.DROPPED_COMMANDS: _has_task("slow sender"),
     Check.LATE_WRITES: _has_task("overwriter"),
     Check.POPS: _has_task("taker"),
+    Check.UNREAD_PIPELINES: _has_task("bulk sender"),
+    Check.DEPARTED_PREFIX: _has_task("bulk sender"),
+    Check.DEPARTED_WRITES: _has_task("bulk sender"),
 }
 
 

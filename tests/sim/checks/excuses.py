@@ -19,6 +19,7 @@ The excuses, and the causes that they require:
 - Element logged as lost: any fault or leader change, and `undelivered_element` or `unconfirmed_element` for it.
 - Unknown pop: its node lacks a part of the log; or, during any fault or leader change, it has waited as long as a pop
   may, or is a blocking one, whose element is pushed back.
+- Gap in an abandoned pipeline, whose errors nobody has read: any fault or leader change.
 - Message before SUBSCRIBE: a transaction or script that was sent before SUBSCRIBE was acknowledged has a late message.
 - Message out of order: the subscriber's node was silent, or the request timed out during any fault. Two plain PUBLISH
   commands are never excused.

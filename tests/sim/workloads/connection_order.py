@@ -10,6 +10,7 @@ from tests.sim.checks.catalog import Check
 from tests.sim.checks.invariants import Broken
 from tests.sim.checks.linearizable import Operation
 from tests.sim.sockets import SimWire, Socket
+from tests.sim.workloads.bulk_senders import BulkRequests, BulkSender
 from tests.sim.workloads.client_caches import CachedKeys, CachingReader, CachingWriter, ScriptReader
 from tests.sim.workloads.client_tasks import Command, outcome_of, words
 from tests.sim.workloads.deliveries import Announcer, Deliveries, Listener
@@ -38,6 +39,7 @@ class OrderWorkload:
         self._deliveries = Deliveries(world)
         self._slow = SlowRequests()
         self._slow.watch_drops(world)
+        self._bulk = BulkRequests(self._slow)
         self._history = PipelineHistory(world)
         cached = CachedKeys()
         kinds = {
@@ -59,6 +61,7 @@ class OrderWorkload:
             "worker": (Worker, self._queues),
             "batch worker": (BatchWorker, self._queues),
             "slow sender": (SlowSender, self._slow),
+            "bulk sender": (BulkSender, self._bulk),
             "overwriter": (Overwriter, None),
             "taker": (Taker, None),
         }
@@ -100,9 +103,13 @@ class OrderWorkload:
             yield from self._history.violations(dict(zip(logs, values, strict=True)))
         if histories := self._slow.histories:
             values = self._read([command for history in histories for command in history.reads])
+            labels: set[bytes] = set()
             for history in histories:
                 checks[Check.DROPPED_COMMANDS] += sum(each.outcome == "dropped" for each in history.requests)
-                yield from history.violations(next(values), next(values))
+                labels.update(final_list := next(values))
+                yield from history.violations(final_list, next(values))
+            for abandoned in self._bulk.abandoned:
+                yield from abandoned.violations(self._world, labels)
 
     def _read(self, commands: list[Command]) -> Iterator[Any]:
         node = self._world.nodes[self._world.leader_of(0).node]
