@@ -6,10 +6,10 @@ loader or a slow reader to its pace. In each tick in which it makes none, it may
 - If its replies are unread, the client may be sending its whole pipeline first, and would otherwise wait forever.
 - If it waits for the node, the client may have given up, and its close cannot arrive until the input before it is read.
 
-In the second case, another write may have been acknowledged since such a close, without a fence. The connection is
-therefore `SUSPECTED` until a reply has reached its client; a closed socket answers with a reset instead. A client with
-unread replies needs no such test, because its close is a reset, which overtakes its input. One with CLIENT REPLY OFF
-cannot be tested, and gets a fence on all keys once its close arrives.
+Another write may be acknowledged after such a close, without a fence. The connection is therefore `SUSPECTED` after a
+stall, and once its socket shows a close, until a reply has reached its client; a closed socket answers with a reset
+instead. A client with unread replies needs no such test, because its close is a reset, which overtakes its input. One
+with CLIENT REPLY OFF cannot be tested, and gets a fence on all keys once its close has been read.
 
 All connections share one limit. At that limit reading stops, and the clients with the most input are disconnected
 once their own behavior has stalled them for `STALLED_S`.
@@ -42,13 +42,14 @@ class _Progress:
     Attributes:
         acknowledged_bytes: the output that the client's TCP has acknowledged.
         is_listening: in the last tick the client has taken output, or has left some unread without a reset.
+        has_closed: the client is known to have closed at least its side.
         idle_s: how long the connection has made no progress; 0 if it has in the last tick.
     """
 
     def __init__(self, connection: Connection, now: float) -> None:
         self._connection, self._at = connection, now
         self.acknowledged_bytes, self._outstanding_bytes, self._position = self._measure()
-        self.is_listening = False
+        self.is_listening = self.has_closed = False
         self.idle_s = 0.0
         self._gap_s = 0.0  # the longest time after which the client has gone on reading
 
@@ -58,6 +59,11 @@ class _Progress:
         outstanding = connection.unsent_bytes + platform.unacknowledged_bytes(connection.fd)
         position = session.received_bytes - connection.flow.unparsed_bytes + session.commands
         return session.sent_bytes - outstanding, outstanding, position
+
+    def note_close(self) -> None:
+        """From now on, only output that the client takes after its close shows that it listens."""
+        self.has_closed, self._outstanding_bytes = True, 0
+        self.acknowledged_bytes = self._measure()[0]
 
     def update(self, now: float) -> None:
         acknowledged, outstanding, position = self._measure()
@@ -78,10 +84,17 @@ class _Progress:
 
 
 class ReadAhead:
-    """Sets the allowances of one node's connections. `limit_bytes` bounds their unparsed input and unsent replies."""
+    """Sets the allowances of one node's connections.
+
+    Attributes:
+        limit_bytes: bounds their unparsed input and unsent replies.
+        exposed: the connections whose close may wait behind their input. While there are any, call `notice_closes`
+            before each loop iteration's commands.
+    """
 
     def __init__(self, limits: Limits, reply_memory: ReplyMemory, clock: Clock) -> None:
         self.limit_bytes = 0
+        self.exposed: dict[Connection, None] = {}
         self._limits = limits
         self._reply_memory = reply_memory
         self._now = clock.now
@@ -91,6 +104,28 @@ class ReadAhead:
         """Starts following a connection whose allowance is used up, or whose input waits behind unread replies."""
         if connection not in self._watched:
             self._watched[connection] = _Progress(connection, self._now())
+        if connection.flow.is_unfenced and not self._watched[connection].has_closed:
+            self.exposed[connection] = None
+            if connection.flow.transport is None:
+                self._on_close(connection)
+
+    def notice_closes(self) -> None:
+        for connection in [each for each in self.exposed if platform.has_hung_up(each.fd)]:
+            self._on_close(connection)
+
+    def _on_close(self, connection: Connection) -> None:
+        """Fences what is parsed or in flight, and suspends the rest until the client has proved to listen."""
+        del self.exposed[connection]
+        flow, progress = connection.flow, self._watched[connection]
+        progress.note_close()
+        if connection.session.reply_mode == REPLY_OFF or connection.closing or not flow.has_input:
+            return
+        has_test = bool(connection.reply_queue) or connection.session.sent_bytes > progress.acknowledged_bytes
+        if flow.reasons & SUSPECTED and not has_test:  # even its next command may have been overtaken in the stall
+            connection.drop_later_commands()
+        flow.acknowledged_bytes = progress.acknowledged_bytes
+        flow.pause(SUSPECTED)
+        connection.note_hang_up()
 
     def tick(self) -> None:
         stalled = [connection for connection in list(self._watched) if self._review(connection)]
@@ -116,6 +151,7 @@ class ReadAhead:
             connection.abort_if_reset()
         if connection.closing or not (flow.has_input or flow.reasons & SUSPECTED):
             del self._watched[connection]
+            self.exposed.pop(connection, None)
             return False
         progress = self._watched[connection]
         progress.update(self._now())

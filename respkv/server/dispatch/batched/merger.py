@@ -32,6 +32,7 @@ from respkv.resp.encoder import OK, encode
 from respkv.server.auth.renaming import Renamed, original
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.flow_control import SUSPECTED
 from respkv.server.clients.slow_path import FENCED, IN_TRANSACTION, MISS_EVENTS, MONITORED, MUTED, RENAMED, TIMED
 from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.route import BatchedRoute
@@ -150,7 +151,7 @@ class Merger:
             has_other_reasons = connection.slow_path_reasons & ~(_MERGED_SLOW_PATHS | FENCED | IN_TRANSACTION)
             if connection.reply_queue or has_other_reasons or bytes_left <= 0 or not _is_like(session, first):
                 return
-            if connection.flow.unparsed_bytes:  # no fence covers it
+            if connection.flow.unparsed_bytes or connection.flow.reasons & SUSPECTED:  # its fence may have come late
                 return
             batch = PipelineBatch(connection, 0, [], backlog[:commands_left])
             units = list(self._units(batch, self._route.resolve(batch.commands)))
