@@ -80,7 +80,14 @@ def test_after_a_departure_most_turns_go_to_senders_that_will_still_wait():
     line = line_of(costs, 0.125)
     assert line.to_drop(costs, lambda sender: sender == 0) == [0]
     del costs[0]
-    assert [line.next_turn(costs)[0] for _ in range(OLDEST_EVERY)] == [11] * (OLDEST_EVERY - 1) + [1]
+    assert [line.next_turn(costs)[0] for _ in range(OLDEST_EVERY)] == [11] * (OLDEST_EVERY - 1) + [8]
+
+
+def test_a_sender_that_has_outlasted_the_departed_is_not_starved():
+    costs = dict.fromkeys(range(16), 0.1)
+    line = line_of(costs, 0.125)
+    line.to_drop(costs, lambda sender: sender == 8)
+    assert [line.next_turn(costs)[0] for _ in range(OLDEST_EVERY)][-1] == 0
 
 
 @pytest.mark.parametrize(("costs", "interval_s"), [({0: 1.0}, 60), (dict.fromkeys(range(9), 0.1), 0.01)])
