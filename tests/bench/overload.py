@@ -101,7 +101,7 @@ class Outcome(NamedTuple):
 class Client:
     """Connects on demand, and closes its connection when a request times out."""
 
-    def __init__(self, port: int, greeting: Request | None) -> None:
+    def __init__(self, port: int, greeting: Request | None = None) -> None:
         self._port = port
         self._greeting = greeting
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
