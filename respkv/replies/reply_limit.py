@@ -160,10 +160,13 @@ def overflows(undelivered_bytes: int, size: int) -> bool:
 class Meter:
     """Adds up the size of one reply while it is built. Every method raises RespError above the limit."""
 
-    __slots__ = ("_bytes_max", "_size")
+    __slots__ = ("_size", "bytes_max")
 
-    def __init__(self, tunables: Tunables) -> None:
-        self._bytes_max = tunables.reply_bytes_max
+    def __init__(self, tunables: Tunables, *, is_divisible: bool = False) -> None:
+        """The lower limit of a divisible reply makes the client's node ask for it in parts."""
+        self.bytes_max = tunables.reply_bytes_max
+        if is_divisible:
+            self.bytes_max = min(self.bytes_max, tunables.reply_part_bytes_max)
         self._size = 0
 
     @property
@@ -173,8 +176,8 @@ class Meter:
     def add(self, part: T) -> T:
         """Adds the size of `part`, a reply value of any type, and returns `part`."""
         self._size += len(part) if isinstance(part, bytes) else size_of(part)
-        if self._size > self._bytes_max:
-            raise errors.reply_too_large(self._bytes_max)
+        if self._size > self.bytes_max:
+            raise errors.reply_too_large(self.bytes_max)
         return part
 
     def add_strings(self, strings: Collection[bytes], other_bytes: int = 0) -> None:
@@ -183,8 +186,8 @@ class Meter:
         `other_bytes` is the size of further reply elements that accompany them, such as a stream entry's ID and arrays.
         """
         self._size += sum(map(len, strings)) + ELEMENT_BYTES * len(strings) + other_bytes
-        if self._size > self._bytes_max:
-            raise errors.reply_too_large(self._bytes_max)
+        if self._size > self.bytes_max:
+            raise errors.reply_too_large(self.bytes_max)
 
     def add_bytes(self, size: int) -> None:
         self.add_strings((), size)
@@ -193,8 +196,8 @@ class Meter:
         """Yields the lazily loaded `strings`, adding each one's size to the reply's before the next is loaded."""
         for string in strings:
             self._size += ELEMENT_BYTES + len(string)
-            if self._size > self._bytes_max:
-                raise errors.reply_too_large(self._bytes_max)
+            if self._size > self.bytes_max:
+                raise errors.reply_too_large(self.bytes_max)
             yield string
 
     def collect(self, values: Iterable[bytes | None]) -> list[bytes | None]:
@@ -202,8 +205,8 @@ class Meter:
         found, size = [], self._size
         for value in values:
             size += ELEMENT_BYTES if value is None else ELEMENT_BYTES + len(value)
-            if size > self._bytes_max:
-                raise errors.reply_too_large(self._bytes_max)
+            if size > self.bytes_max:
+                raise errors.reply_too_large(self.bytes_max)
             found.append(value)
         self._size = size
         return found

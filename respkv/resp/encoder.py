@@ -38,7 +38,6 @@ from operator import itemgetter
 from typing import Any, Final
 
 from respkv.replies.doubles import short_double, short_doubles
-from respkv.replies.reply import OK as OK_STATUS
 from respkv.replies.reply import (
     BigNumber,
     ByProtocol,
@@ -88,7 +87,7 @@ def encode(reply: Reply, protocol: int, short: bool = False) -> bytes:
         length = len(value)  # adding is faster than formatting, but copies the value twice
         return BULK_HEADERS[length] + value + CRLF if length < 4096 else b"$%d\r\n%b\r\n" % (length, value)
     if kind is Simple:
-        return OK if value is OK_STATUS else b"+" + value.text + CRLF
+        return OK if value.text == b"OK" else b"+" + value.text + CRLF
     if kind is int:
         return INTEGERS[value] if 0 <= value < 1024 else b":%d\r\n" % value
     if value is None:

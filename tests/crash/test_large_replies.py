@@ -93,3 +93,10 @@ def test_a_pipeline_after_a_write_loses_nothing(wire: Wire) -> None:
 def test_a_pipeline_of_reads_may_exceed_the_limit(wire: Wire) -> None:
     wire.send(*["HGET {t}hash f"] * 550)
     assert all(wire.reply() == VALUE for _ in range(550))
+
+
+@pytest.mark.parametrize("counter", ["{t}counter", "counter"])
+def test_a_pipeline_of_writes_and_reads_may_exceed_the_limit(wire: Wire, counter: str) -> None:
+    wire([b"SET", b"{t}string", VALUE * 4])
+    wire.send(*(command for number in range(150) for command in (f"SET {counter} {number}", "GET {t}string")))
+    assert all((wire.reply(), wire.reply()) == (b"OK", VALUE * 4) for _ in range(150))

@@ -94,6 +94,9 @@ class Caller:
     def fail(self, ok: bytes, error: RespError) -> None:
         """Replaces each provisional reply of a plain SET, which is the object `ok`, with `error`."""
 
+    def confirm(self, ok: bytes) -> None:
+        """Tells a caller that waits for further batches that the provisional replies which are `ok` are final."""
+
     def done(self) -> None:
         """Called when every command has its reply."""
 

@@ -12,7 +12,7 @@ pipeline too (`respkv.server.dispatch.fences`). It is submitted as the last clie
 | is rolled back, because a script was killed           | the same, but that script's unit gets the error             |
 | has scripts, and its leader may have hung             | those units get the error, and the others are submitted     |
 | gets TIMEOUT, or a shard is unavailable               | all remaining units get that error                          |
-| is refused otherwise, as for OOM                      | it is halved, until the error concerns a single unit        |
+| is refused otherwise, as for OOM or large replies     | it is halved, until the error concerns a single unit        |
 
 Each submission waits for CLIENT PAUSE, and for the client to read its replies. If the client has gone, the remaining
 units are treated like its backlog (`respkv.server.clients.departed`).

@@ -8,7 +8,7 @@ from typing import Any, Final
 from respkv.replies.reply_limit import ALLOWANCE_BYTES, backlog_full, overflows
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.protocol.blocking import BLOCK_OP, WITHDRAW_OP
-from respkv.shard.protocol.operations import REFUSED_OP, can_read
+from respkv.shard.protocol.operations import REFUSED_OP
 from respkv.shard.protocol.runs import Ops, command_of
 
 _WAIT_QUEUE_OPS: Final = (BLOCK_OP, WITHDRAW_OP)
@@ -54,16 +54,13 @@ class Backlog:
 class ReplyBudget:
     """Limits the large replies that each client gets from one execution of `batches`, counting its undelivered ones.
 
-    `on_logged` gets the total size of the large replies to forwarded writes, which go into the log entry, whenever that
-    grows. `sizes` has the size of each admitted reply, by position.
+    `on_admitted` gets their total size whenever that grows. `sizes` has the size of each admitted reply, by position.
     """
 
     def __init__(
-        self, batches: list[ClientBatch], backlog: Backlog, on_logged: Callable[[int], None] = lambda _size: None
+        self, batches: list[ClientBatch], backlog: Backlog, on_admitted: Callable[[int], None] = lambda _size: None
     ) -> None:
-        self._on_logged = on_logged
-        self._logged_bytes = 0
-        self._forwarded: list[list[bytes] | None] = []  # each command, if it was forwarded; filled with `_clients`
+        self._on_admitted = on_admitted
         self._batches = batches
         self._backlog = backlog
         self._clients: list[Any] = []  # of each command; filled at the first large reply
@@ -80,7 +77,6 @@ class ReplyBudget:
         """
         if not self._clients:
             self._clients = [caller.client_of(token) for batch in self._batches for caller, token in batch.sinks]
-            self._forwarded = [args if batch.origin else None for batch in self._batches for args in batch.commands]
         client = self._clients[position]
         if client not in self._held_bytes:
             self._held_bytes[client] = self._backlog.undelivered_bytes(client)
@@ -93,9 +89,7 @@ class ReplyBudget:
         self._held_bytes[client] += size
         self.admitted_bytes += size
         self.sizes[position] = size
-        if (args := self._forwarded[position]) is not None and not can_read(args):
-            self._logged_bytes += size
-            self._on_logged(self._logged_bytes)
+        self._on_admitted(self.admitted_bytes)
         return True
 
     def _refuse_after(self, position: int) -> None:

@@ -181,6 +181,8 @@ class ClientBatch:
             caller.pending -= 1
             if caller.pending == 0:
                 caller.done()
+            else:
+                caller.confirm(self.ok)
 
     def fail(self, error: RespError) -> None:
         for caller, token in self.sinks:

@@ -1,8 +1,8 @@
 """Holds costly work on its client's node, and lets it into a shard's queue one turn at a time.
 
 A sender's commands are *held* if they are costly (`respkv.shard.overload`), write to a search index that is behind
-(`respkv.shard.pipeline.holding.throttle`), or follow held ones. Other senders overtake them. A held batch has one
-sender, and follows all commands of that sender that are queued or in flight.
+(`respkv.shard.pipeline.holding.throttle`), or follow held ones or many unread replies. Other senders overtake them. A
+held batch has one sender, and follows all commands of that sender that are queued or in flight.
 
 A turn takes about as many held commands as one execution has time for. Each node has one turn in flight, so the
 leader's queue stays short, and the node that first learns of a client's departure can still drop its commands. Held
@@ -16,6 +16,7 @@ from itertools import accumulate
 from math import inf
 from typing import Any, Final
 
+from respkv.commands.pops import has_short_reply
 from respkv.replies import errors
 from respkv.replies.reply import RespError
 from respkv.shard.overload.budget import Budget
@@ -29,7 +30,7 @@ from respkv.shard.pipeline.batching.inflight import Held, InFlightBatches
 from respkv.shard.pipeline.batching.splitting import Item
 from respkv.shard.pipeline.holding.throttle import IndexThrottle
 from respkv.shard.protocol.operations import OPERATIONS, TRANSACTIONS, can_read, keys_of
-from respkv.shard.protocol.runs import Ops, command_of, count_commands
+from respkv.shard.protocol.runs import command_of, count_commands
 from respkv.shard.state.scripts import runs_scripts
 
 _TURN_SHARE: Final = 0.8  # of the time of an execution, so that most turns fit into one
@@ -47,8 +48,8 @@ def _may_drop(args: list[bytes]) -> bool:
     return args[0] not in OPERATIONS and bool(keys_of(args))
 
 
-def _begins_with_read(batch: ClientBatch) -> bool:
-    return type(run := batch.runs[0]) is Ops and can_read(run.commands[0])
+def _returns_data(batch: ClientBatch) -> bool:
+    return not all(has_short_reply(command_of(args)[1]) for args in batch.commands)
 
 
 class Turns:
@@ -76,6 +77,7 @@ class Turns:
         self._turn: ClientBatch | None = None
         self._awaited: dict[ClientBatch, set[Any]] = {}  # batches under way, with the senders that are held meanwhile
         self._senders: set[Any] = set()  # whose next commands must be held
+        self._congested: set[Any] = set()  # whose queued commands `advance` must hold
         self._notify_at = 0.0
         self._leader: tuple[str, int] | None = None  # at the last tick
 
@@ -100,6 +102,11 @@ class Turns:
             self._awaited[batch] = senders = batch.senders
             self._senders |= senders
             self._screen_queue(set(senders))
+
+    def await_reader(self, sender: Any) -> None:
+        """Holds the queued commands of a client that is far behind with its replies, so that they add no more."""
+        self._congested.add(sender)
+        self._budget.note_contention()
 
     def _screen_queue(self, behind: set[Any]) -> None:
         """Holds the queued commands that have turned out to be costly, and those of the senders `behind`."""
@@ -164,7 +171,8 @@ class Turns:
     def advance(self) -> None:
         """Holds what has turned out to be costly, and queues the next turn if the last one has its outcome."""
         if self._budget.is_contended:
-            self._screen_queue(set())
+            behind, self._congested = self._congested, set()
+            self._screen_queue(behind)
         if self._turn is not None and self._is_unfinished(self._turn):
             return
         self._turn = None
@@ -205,7 +213,7 @@ class Turns:
         return {
             batch
             for batch, held in self._inflight.held.items()
-            if (is_congested(held.sender) and _begins_with_read(batch))
+            if (is_congested(held.sender) and _returns_data(batch))
             or (are_writes_paused and (batch.plain_sets or not all(map(can_read, batch.commands))))
         }
 

@@ -158,8 +158,9 @@ class BatchRunner:
             first += len(batch.sinks)
         return result
 
-    def _end_if_full(self, machine: Machine, logged_bytes: int) -> None:
-        if logged_bytes >= self._batcher.tunables.entry_replies_bytes_max:
+    def _end_if_full(self, machine: Machine, reply_bytes: int) -> None:
+        """Large replies may have to be logged, and their clients should take them before more are made."""
+        if reply_bytes >= self._batcher.tunables.entry_replies_bytes_max:
             machine.end_early()
 
     def _report(self, machine: Machine, batches: list[ClientBatch], sinks: list[Sink], result: Result) -> None:
