@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.crash.harness.directories import lose_everything
 from tests.released.version import CURRENT, RELEASES, Program, restart, restart_all
 from tests.support.cluster import running_cluster, wait_until
 
 
+@pytest.mark.campaign
 def test_a_cluster_with_one_replica_is_upgraded_refilled_and_rolled_back(released: Program, tmp_path: Path) -> None:
     founder = RELEASES["0.9.0"].program(tmp_path / "founder")
     with running_cluster(tmp_path / "data", shards=1, start=False) as nodes:

@@ -51,6 +51,7 @@ def test_a_node_may_drop_the_option_if_its_peers_use_tls(released: Program, tmp_
         write(first, "key")
 
 
+@pytest.mark.campaign
 def test_a_guessable_secret_keeps_its_cluster_running_until_it_is_rotated(released: Program, tmp_path: Path) -> None:
     founder = RELEASES["0.9.0"].program(tmp_path / "founder")  # later releases found no cluster with such a secret
     with running_cluster(tmp_path / "data", shards=1, start=False) as nodes:

@@ -118,6 +118,7 @@ def test_a_standby_continues_from_its_position_after_an_upgrade_and_a_rollback(
             assert replies[-1][0] == number  # a new first copy would reset it to the source's 0
 
 
+@pytest.mark.campaign
 def test_a_standby_is_rolled_back_promoted_and_upgraded_again(released: Program, tmp_path: Path) -> None:
     def write(node: NodeProcess) -> str:
         with Wire(node.port) as wire:

@@ -90,6 +90,7 @@ def repository(tmp_path: Path) -> Repository:
     return Repository(tmp_path)
 
 
+@pytest.mark.campaign
 def test_an_edit_repeats_the_tests_that_depend_on_it(repository: Repository) -> None:
     every = {"test_a", "test_guide", "test_jobs"}
     assert repository.check("FLAGS=-n1") == every
