@@ -340,6 +340,10 @@ class Statistics(Protocol):
         is too low until all are counted. From then on it is exact. Writes are slower until `stop_measuring_data`.
         """
 
+    @property
+    def is_data_measured(self) -> bool:
+        """Whether the last result of `measure_data` was exact."""
+
     def stop_measuring_data(self) -> None:
         """Stops keeping the total of `measure_data` up to date."""
 

@@ -77,6 +77,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         fenced: `respkv recover` has rebuilt the cluster without this directory, which must not start again.
         keeps_data: the directory is exempt from the automatic limit on data (`respkv.server.limits.data_limit`). That
             is the default because 0.9.0 omits the field.
+        kept_bytes: the kept size of an exempt directory, by shard. 0.10.0 ignores and drops it.
     """
 
     format: int = FORMAT
@@ -96,6 +97,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int = 1
     fenced: bool = False
     keeps_data: bool = True
+    kept_bytes: dict[int, int] = {}
 
 
 class _Versioned(msgspec.Struct):

@@ -257,7 +257,7 @@ class Evictor(Service):
 
     @property
     def _settings(self) -> Settings:
-        return Settings(self._memory.limit_bytes, self._data.limit_bytes, self._policy)
+        return Settings(self._memory.limit_bytes, self._data_limit.shared_bytes, self._policy)
 
     def _led(self) -> list[Replica]:
         return [replica for replica in self._replicas if replica.group.readable and replica.group.leader]

@@ -53,6 +53,10 @@ class DataMeter:
         self.total_bytes = 0
         self._next_bucket = self._next_hash = 0
 
+    @property
+    def is_complete(self) -> bool:
+        return self._next_bucket >= len(self._buckets)
+
     def count_slice(self) -> None:
         """Adds the record sizes of a bounded batch of keys to the total, if any keys are left to count."""
         self._measure()

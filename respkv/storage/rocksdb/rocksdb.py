@@ -491,6 +491,10 @@ class RocksDB(RocksDBReader):
         """Always exact, and at no cost to writes. The size is that before compression."""
         return sum(self._metadata.last.data_bytes)
 
+    @property
+    def is_data_measured(self) -> bool:
+        return True
+
     def stop_measuring_data(self) -> None:
         """Does nothing: the total is always kept."""
 
