@@ -46,7 +46,7 @@ def _run(db: Db, args: list[bytes], ctx: Context, name_of: Callable[[bytes], byt
     syntax="script " + _SYNTAX,
 )
 def eval_(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _run(db, args, ctx, partial(ctx.scripts.add, broadcast=True), reads=False)
+    return _run(db, args, ctx, ctx.scripts.add, reads=False)
 
 
 @_script_call(
@@ -111,7 +111,7 @@ command(
     tips=_TIPS,
 )
 def script_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return ctx.scripts.add(args[2])
+    return ctx.scripts.load(args[2])
 
 
 @_script(

@@ -9,6 +9,7 @@ The keys of database 0 are stored unchanged, with one bucket per slot. Every oth
 | 16384                   | a name, padded beyond `KEY_BYTES_MAX`       | system records                   |
 | 16385                   | `RESERVED`, 16, collection id, page number  | pages of large collections       |
 | 16384                   | `RESERVED`, 17, SHA-1                       | script sources                   |
+| 16384                   | `RESERVED`, 17, "LOADED", SHA-1             | marks of SCRIPT LOAD             |
 | 16386                   | `RESERVED`, 18, the stored key of a hash    | field-expiry timers              |
 | 16384                   | `RESERVED`, 19, library name                | function libraries               |
 | 16384                   | `RESERVED`, 20                              | a prepared cross-shard write     |
@@ -122,6 +123,14 @@ def is_name(key: bytes) -> bool:
 
 def script_key(sha: bytes) -> bytes:
     return _SCRIPTS + sha
+
+
+def load_mark_key(sha: bytes) -> bytes:
+    """The key of an empty record which says that a client has sent the script with SCRIPT LOAD.
+
+    It has the prefix of scripts, so it is flushed and migrated with them. No SHA-1 names it, as those are lower case.
+    """
+    return _SCRIPTS + b"LOADED" + sha
 
 
 def library_key(name: bytes) -> bytes:

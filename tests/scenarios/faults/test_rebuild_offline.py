@@ -9,7 +9,7 @@ import pytest
 
 from respkv.cli import check, recover
 from respkv.constants.tunables import Tunables
-from respkv.keyspace.system import PAGES_BUCKET, script_key
+from respkv.keyspace.system import PAGES_BUCKET, load_mark_key, script_key
 from respkv.storage import directory
 from respkv.storage.engine import hash_of
 from tests.sim.cluster import Sim
@@ -177,7 +177,8 @@ def test_a_collection_with_a_dropped_page_becomes_a_lost_key():
 def test_no_system_record_is_dropped(capsys):
     with cluster(1) as sim:
         scripts = [b"return 1 -- " + value_of(str(number))[:1500].hex().encode() for number in range(30)]
-        keys = {script_key(sim.call("a", ["SCRIPT", "LOAD", script])) for script in scripts}
+        shas = [sim.call("a", ["SCRIPT", "LOAD", script]) for script in scripts]
+        keys = {*map(script_key, shas), *map(load_mark_key, shas)}
         settle(sim)
         stored = sim.replica("a").engine.keys_in(sim.replica("a").engine.bucket_of(min(keys)))
         at = next(at for at in range(len(stored)) if keys.issuperset(stored[at : at + 7]))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Callable
+from hashlib import sha1
 from pathlib import Path
 from typing import Any
 
@@ -153,7 +154,7 @@ def test_the_text_of_flushed_scripts_and_of_removed_libraries_leaves_all_files(e
 
     with Sim(nodes=nodes, shards=2, engine=engine) as sim:
         client = sim.client(sim.running[-1])
-        client.eval(f"return redis.call('set', 'e', '{noise('script')}')", 0)
+        client.evalsha(client.script_load(f"return redis.call('set', 'e', '{noise('script')}')"), 0)
         client.delete("e")
         for name in ("deleted", "replaced"):
             client.function_load(library(name, noise(name)))
@@ -165,6 +166,28 @@ def test_the_text_of_flushed_scripts_and_of_removed_libraries_leaves_all_files(e
         for node in sim.running:
             assert erase(sim, node) == "ok"
             assert holders(directory_of(sim, node), secrets) == {}
+
+
+@pytest.mark.parametrize(("nodes", "shards"), [(1, 1), (1, 2), pytest.param(3, 3, marks=pytest.mark.campaign)])
+def test_the_scripts_of_eval_are_erased_and_loaded_ones_stay(nodes: int, shards: int) -> None:
+    secrets = {key: noise(key).encode() for key in "ab"}  # on different shards
+    with Sim(nodes=nodes, shards=shards) as sim:
+        client, other = sim.client(sim.running[-1]), sim.connect("a")
+        scripts = {key: f"return redis.call('set', KEYS[1], '{noise(key)}')" for key in secrets}
+        for key, script in scripts.items():
+            client.eval(script, 1, key)
+            client.delete(key)
+        client.eval("return 0", 0)
+        shas = [client.script_load("return 0"), *client.pipeline().script_load("return 1").execute()]
+        shas += other.pipeline("SELECT 1", "SET a 1", ["SCRIPT", "LOAD", "return 2"], "SET b 1")[2:3]
+        for node in sim.running:
+            assert erase(sim, node) == "ok"
+            assert holders(directory_of(sim, node), secrets) == {}
+        for key, script in scripts.items():
+            assert [client.evalsha(sha, 1, key) for sha in shas] == [0, 1, 2]
+            with pytest.raises(redis.exceptions.NoScriptError):
+                client.evalsha(sha1(script.encode(), usedforsecurity=False).hexdigest(), 1, key)
+            assert client.eval(script, 1, key) == b"OK"
 
 
 def test_a_sorted_set_forgets_the_members_at_which_its_pages_began() -> None:
