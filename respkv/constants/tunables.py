@@ -7,6 +7,7 @@ module that uses it.
 from __future__ import annotations
 
 import os
+from math import ceil
 from mmap import PAGESIZE
 from typing import Final
 
@@ -69,7 +70,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     root_page_bytes_max: int = 32 << 10
     """The trees of a collection get another level when its root page exceeds this size."""
     entry_written_bytes_max: int = 1 << 30
-    """The approximate limit for the writes of one entry, which has to fit into one data file."""
+    """The approximate limit for the writes of one entry, which has to fit into one data file. Only a leader applies
+    it, so replicas may have different limits."""
     slow_load_bytes: int = 64 << 20
     """Loading a string of this size may block the event loop for longer than the election timeout."""
     slot_scan_step_keys: int = 1024
@@ -81,6 +83,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     therefore need no index."""
     orphan_scan_collections_max: int = 100_000
     """The number of dropped collections whose pages a scan for orphans looks for at once."""
+    lua_memory_bytes: int = 256 << 20
+    """The limit on the memory of a shard's scripts, and on that of its functions."""
 
     # --- search indexes
 
@@ -271,6 +275,20 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def __post_init__(self) -> None:
         if not 64 << 10 <= self.reply_bytes_max <= 513 << 20:
             raise ValueError("reply_bytes_max must be between 64 KiB and 513 MiB")
+
+    def within(self, memory_bytes: int) -> Tunables:
+        """Returns these tunables with the limits that a node with `memory_bytes` can afford.
+
+        Committing an entry takes a little over three times its size, and its last command may add half of the limit.
+        """
+        quarter_bytes = memory_bytes // 4
+        return msgspec.structs.replace(
+            self,
+            entry_written_bytes_max=min(self.entry_written_bytes_max, ceil(memory_bytes / 6)),
+            batch_rewritten_bytes_max=min(self.batch_rewritten_bytes_max, quarter_bytes),
+            lua_memory_bytes=min(self.lua_memory_bytes, quarter_bytes),
+            cursors_bytes_max=min(self.cursors_bytes_max, quarter_bytes),
+        )
 
     @classmethod
     def from_environment(cls) -> Tunables:

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, cast
 
+from respkv.keyspace.changes import require_room
 from respkv.keyspace.collection_ops import CollectionOps
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.collections.encodings import Encodings
@@ -115,6 +116,7 @@ class Db(StringOps, CollectionOps):
         if value is None:
             record = self.lookup(source)
             assert record is not None
+            require_room(len(record.value), self.batch, self.tunables)
             self.set_record(target, record)
         else:
             if isinstance(value, DocumentValue):
@@ -127,7 +129,7 @@ class Db(StringOps, CollectionOps):
     def copy(self, source: bytes, target: bytes, there: Db | None = None) -> None:
         """Copies the value and expiry of the live key `source` to `target`, in the database `there` if one is given.
 
-        Raises RespError if it is a collection that does not fit into one log entry.
+        Raises RespError if it does not fit into one log entry.
         """
         if there is not None:
             target = there.stored(target)
@@ -142,6 +144,7 @@ class Db(StringOps, CollectionOps):
             return
         record = self.lookup(source)
         assert record is not None
+        require_room(len(record.value), self.batch, self.tunables)
         self.set_record(target, record)
 
     def set_expiry(self, key: bytes, at_ms: int) -> bool:

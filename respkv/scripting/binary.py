@@ -10,10 +10,11 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Callable, Iterator
+from functools import partial
 from operator import and_, or_, xor
 from typing import Any, Final
 
-from respkv.scripting.memory import LIMIT_BYTES, OutOfMemory
+from respkv.scripting.memory import OutOfMemory
 from respkv.scripting.values import LuaError, integer_of, number_of, text_of
 
 _INT_MAX: Final = (1 << 31) - 1
@@ -119,7 +120,7 @@ def _padding(at: int, option: bytes, size: int, align: int) -> int:
     return (size - (at & (size - 1))) & (size - 1)
 
 
-def _pack(*args: Any) -> bytes:
+def _pack(bytes_max: int, *args: Any) -> bytes:
     packed, at = bytearray(), 0
     for option, size, align, order in _fields("pack", text_of("pack", args, 0)):
         packed += bytes(_padding(len(packed), option, size, align))
@@ -136,7 +137,7 @@ def _pack(*args: Any) -> bytes:
             text = text_of("pack", args, at)
             if len(text) < size:
                 raise LuaError(f"bad argument #{at + 2} to 'pack' (string too short)")
-            if len(packed) + (size or len(text)) > LIMIT_BYTES:
+            if len(packed) + (size or len(text)) > bytes_max:
                 raise OutOfMemory
             packed += text[:size] if size else text
             if option == b"s":
@@ -198,7 +199,10 @@ def _size(*args: Any) -> int:
     return size
 
 
-STRUCT: Final[dict[bytes, Callable[..., Any]]] = {b"pack": _pack, b"unpack": _unpack, b"size": _size}
+def struct_library(bytes_max: int) -> dict[bytes, Callable[..., Any]]:
+    """The functions of `struct`, which packs at most `bytes_max`."""
+    return {b"pack": partial(_pack, bytes_max), b"unpack": _unpack, b"size": _size}
+
 
 # --- cmsgpack numbers, by type byte
 

@@ -30,10 +30,10 @@ from respkv.constants.version import REDIS_VERSION, has_short_doubles, version_n
 from respkv.replies import reply_limit
 from respkv.replies.reply import ByProtocol, Reply, RespError
 from respkv.scripting import Ended
-from respkv.scripting.binary import BIT, STRUCT, pack_number, unpack_number
+from respkv.scripting.binary import BIT, pack_number, struct_library, unpack_number
 from respkv.scripting.bytecode import FEW_ARGUMENTS, can_pass_many_arguments
 from respkv.scripting.header import FLAGS, require_name
-from respkv.scripting.memory import LIMIT_BYTES, SMALL_BYTES, Memory, OutOfMemory, string_bytes
+from respkv.scripting.memory import SMALL_BYTES, Memory, OutOfMemory, string_bytes
 from respkv.scripting.values import (
     LuaError,
     error_of,
@@ -147,7 +147,7 @@ def sha_of(body: bytes) -> bytes:
 
 
 class ScriptEngine:
-    """One Lua runtime, limited to `memory_bytes`. `now` returns a time in seconds, for the timeout of `load`.
+    """One Lua runtime, limited to `lua_memory_bytes`. `now` returns a time in seconds, for the timeout of `load`.
 
     Attributes:
         is_exhausted: a script ran out of memory, and more than half of the limit is still in use after garbage
@@ -156,11 +156,7 @@ class ScriptEngine:
     """
 
     def __init__(
-        self,
-        now: Callable[[], float],
-        memory_bytes: int = LIMIT_BYTES,
-        tunables: Tunables = DEFAULT_TUNABLES,
-        redis_version: str = REDIS_VERSION,
+        self, now: Callable[[], float], tunables: Tunables = DEFAULT_TUNABLES, redis_version: str = REDIS_VERSION
     ) -> None:
         self.is_exhausted = False
         self.redis_version = redis_version
@@ -184,7 +180,7 @@ class ScriptEngine:
             attribute_handlers=(_deny, _deny),
             max_memory=0,
         )
-        self._memory = Memory(self._lua, memory_bytes, self._watch_calls)
+        self._memory = Memory(self._lua, tunables.lua_memory_bytes, self._watch_calls)
         self._exchange = self._lua.execute(_EXCHANGE)
         self._watchdog = _watchdog()
         self._calls = self._load_prelude()
@@ -222,7 +218,7 @@ class ScriptEngine:
             b"register": guarded(self._register),
             b"redis": library(redis),
             b"bit": library(BIT),
-            b"struct": library(STRUCT),
+            b"struct": library(struct_library(self._memory.limit_bytes)),
             b"math": library({b"random": self._math_random, b"randomseed": self._math_randomseed}),
         }
         names = ("prelude", "json", "msgpack", "patterns")

@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-LIMIT_BYTES: Final = 256 << 20
 SMALL_BYTES: Final = 64 << 10
 """A value up to this size fits into the headroom and needs no check of its own."""
 

@@ -7,6 +7,7 @@ A container sees all cores and memory of its host; its limits are in the files o
 from __future__ import annotations
 
 import os
+import resource
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
@@ -77,8 +78,11 @@ def _lines(file: Path) -> list[str]:
 
 @cache
 def usable_bytes(process: Path = PROCESS) -> int:
-    """Returns the machine's physical memory, or the lowest limit of the process's cgroups if that is less."""
+    """Returns the machine's physical memory, or the lowest limit of the process or its cgroups if that is less."""
     found = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS):
+        if (limit_bytes := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+            found = min(found, limit_bytes)
     for file in [group / name for group in groups("memory", process) for name in _MEMORY_LIMITS]:
         with suppress(OSError, ValueError):  # the file is missing or contains "max"
             found = min(found, int(file.read_text()))

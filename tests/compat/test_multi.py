@@ -328,7 +328,7 @@ def test_the_transaction_queue_is_bounded(node: int) -> None:
 
 
 def test_an_oversized_transaction_is_rejected() -> None:
-    queue = Transaction(database=0)
+    queue = Transaction(database=0, written_bytes_max=1 << 30)
     queue.count = COMMANDS_MAX - 2
     ping = Request(COMMANDS[b"PING"], [b"PING"])
     for _ in range(2):

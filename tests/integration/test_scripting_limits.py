@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from lupa import lua51
 
+from respkv.constants.tunables import Tunables
 from respkv.replies.reply import RespError
 from respkv.scripting import Ended
 from respkv.scripting.bytecode import can_pass_many_arguments
@@ -62,7 +63,7 @@ def run(engine: ScriptEngine, script: str, *args: bytes, checks: float = float("
 def engine() -> Iterator[ScriptEngine]:
     """Yields a Lua engine with a small memory limit, and asserts that it still works after the test."""
     faulthandler.dump_traceback_later(HANG_S, exit=True, file=2)  # a deadlock in lupa holds the GIL
-    engine = ScriptEngine(time.perf_counter, LIMIT_BYTES)
+    engine = ScriptEngine(time.perf_counter, Tunables(lua_memory_bytes=LIMIT_BYTES))
     yield engine
     assert run(engine, "return cjson.encode(redis.call('small'))") == b'["a",["b"]]'
     faulthandler.cancel_dump_traceback_later()
@@ -151,7 +152,7 @@ REPEATING_CALLS = [
 
 @pytest.mark.parametrize("source", LARGE_STRINGS)
 def test_a_string_repeated_as_many_arguments_is_refused_before_it_is_copied(source: str) -> None:
-    engine = ScriptEngine(time.perf_counter, 8 * LIMIT_BYTES)
+    engine = ScriptEngine(time.perf_counter, Tunables(lua_memory_bytes=8 * LIMIT_BYTES))
     args = [COMMANDS[b"large"]] if source == "argument" else []
     for call in REPEATING_CALLS:
         run(engine, "collectgarbage() for i = 1, 1e4 do end")  # with a small heap, the call hook is removed
@@ -188,7 +189,10 @@ LONG_LISTS = {
 @pytest.mark.parametrize("case", LONG_LISTS)
 @pytest.mark.parametrize("is_function", [False, True], ids=["script", "function"])
 def test_a_long_argument_list_is_checked_although_the_heap_is_small(case: str, is_function: bool) -> None:
-    engine, body = ScriptEngine(time.perf_counter, 2 * LIMIT_BYTES), SMALL_HEAP + LONG_LISTS[case]
+    engine, body = (
+        ScriptEngine(time.perf_counter, Tunables(lua_memory_bytes=2 * LIMIT_BYTES)),
+        SMALL_HEAP + LONG_LISTS[case],
+    )
     if is_function:
         function = engine.load(f"redis.register_function('f', function() {body} end)".encode(), HANG_S)[b"f"].function
     else:
@@ -230,7 +234,7 @@ def test_errors_of_assert_and_select_have_the_line_of_the_call(engine: ScriptEng
 
 @pytest.mark.parametrize("use", ["pcall(bit.tobit, s)", "return {map = {[{s}] = 1}}", "redis.log(0, s, s)"])
 def test_a_large_string_is_not_quoted(use: str) -> None:
-    engine = ScriptEngine(time.perf_counter, 8 * LIMIT_BYTES)
+    engine = ScriptEngine(time.perf_counter, Tunables(lua_memory_bytes=8 * LIMIT_BYTES))
     tracemalloc.start()
     try:
         run(engine, f"local s = string.rep('\\255', {LIMIT_BYTES}) {use}")

@@ -12,7 +12,7 @@ from respkv.commands.core.args import integer, integer_or_error, wrap64
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import StringParts
 from respkv.commands.core.table import command
-from respkv.commands.strings.bits import bit_offset
+from respkv.commands.strings.bits import bit_offset, require_length
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STRING
 from respkv.keyspace.suspension import checked
@@ -166,6 +166,8 @@ def _change(operation: _Operation, data: bytearray) -> int | None:
 def bitfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key, operations = args[1], _parse(args, ctx.value_bytes_max)
     db.string_length(key)  # checks the type
+    last_bit = max((each.field.offset for each in operations if each.name != b"GET"), default=0)
+    require_length(db, key, last_bit >> 3)
     replies: list[int | None] = []
     is_written = has_changed = False
     for operation in checked(operations, db.suspender.check):  # two fields may be far apart in a large string

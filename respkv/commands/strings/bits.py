@@ -16,6 +16,7 @@ from respkv.commands.core.context import Context
 from respkv.commands.core.reads import STRING_LENGTH, StringParts
 from respkv.commands.core.table import KeySpec, command
 from respkv.fileio.checksum import adler32
+from respkv.keyspace.changes import require_room, room_bytes
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import GENERIC, STRING
 from respkv.keyspace.suspension import Check
@@ -44,6 +45,12 @@ _BAD_BIT: Final = "bit is not an integer or out of range"
 _ONE_BIT: Final = StringParts(lambda args: [bit_offset(args[2], VALUE_BYTES_MAX) >> 3])
 
 _bitmap_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="bitmap")
+
+
+def require_length(db: Db, key: bytes, length: int) -> None:
+    """Raises RespError if the entry has no room to pad the string `key` to `length` bytes."""
+    if length > room_bytes(db.batch, db.tunables):
+        require_room(length - (db.string_length(key) or 0), db.batch, db.tunables)
 
 
 def bit_offset(text: bytes, value_bytes_max: int, width: int = 0) -> int:
@@ -83,6 +90,7 @@ def setbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
     target_bit = integer_or_error(args[3], _BAD_BIT)
     if target_bit not in (0, 1):
         raise errors.generic(_BAD_BIT)
+    require_length(db, key, (offset >> 3) + 1)
     previous = db.set_bit(key, offset, target_bit)
     if previous != target_bit:
         db.notify(STRING, b"setbit", key)

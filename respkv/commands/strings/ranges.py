@@ -9,6 +9,7 @@ from respkv.commands.core.args import integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.reads import STRING_LENGTH, StringParts
 from respkv.commands.core.table import command
+from respkv.commands.strings.bits import require_length
 from respkv.commands.strings.lcs import Match, length, matches
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STRING
@@ -64,6 +65,7 @@ def setrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if offset + len(part) > ctx.value_bytes_max:
         db.string_length(key)  # WRONGTYPE takes precedence
         raise errors.string_too_long()
+    require_length(db, key, offset + len(part))
     length = db.write_part(key, offset, part)
     db.notify(STRING, b"setrange", key)
     return length

@@ -24,7 +24,8 @@ class Transaction:
         database: the database that will be selected after the commands queued so far.
     """
 
-    def __init__(self, database: int) -> None:
+    def __init__(self, database: int, written_bytes_max: int) -> None:
+        self._bytes_max = min(BYTES_MAX, written_bytes_max)  # or EXEC would apply only its first commands
         self.database = database
         self.requests: list[Request] = []
         self.count = 0
@@ -37,8 +38,8 @@ class Transaction:
             return
         self.count += 1
         self.bytes += sum(map(len, request.args)) + ARGUMENT_BYTES * len(request.args)
-        if self.bytes > BYTES_MAX or self.count > COMMANDS_MAX:
-            raise errors.transaction_too_large(COMMANDS_MAX, BYTES_MAX)
+        if self.bytes > self._bytes_max or self.count > COMMANDS_MAX:
+            raise errors.transaction_too_large(COMMANDS_MAX, self._bytes_max)
         self.requests.append(request)
 
     def abort(self) -> None:

@@ -8,6 +8,9 @@ whole instead of as a delta, and watched keys are compared by a checksum of thei
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
 
 from respkv.shard.protocol.large_values import Slices
 from respkv.shard.protocol.legacy import Guarded, LegacyEntry, decode
@@ -15,6 +18,8 @@ from respkv.shard.protocol.runs import Run
 from respkv.shard.protocol.transaction import EXEC_OP, Watched
 from respkv.shard.state.executor import CommandHitCorruption, Result
 from respkv.shard.state.machine import Machine
+
+_WRITTEN_BYTES_MAX: Final = 1 << 30  # the same on every replica, whatever its memory
 
 
 def apply(machine: Machine, index: int, term: int, content: bytes | memoryview) -> None:
@@ -44,11 +49,12 @@ def _run(machine: Machine, now_ms: int, entry: LegacyEntry, body: Sequence[memor
         return all(not db.has_written(each.key) and db.fingerprint(each.key) == each.fingerprint for each in watched)
 
     runs: list[Run] = [run for run in entry.runs if not (isinstance(run, Guarded) and run.commands == [[EXEC_OP]])]
-    before = db.patches, db.ahead_ms, db.pending_jump
+    before = db.patches, db.ahead_ms, db.pending_jump, db.tunables
+    db.tunables = replace(db.tunables, entry_written_bytes_max=_WRITTEN_BYTES_MAX)
     db.patches, db.ahead_ms, db.pending_jump = False, 0, None
     try:
         return machine.run(now_ms, runs, body, are_untouched=are_untouched)
     except CommandHitCorruption as hit:
         raise hit.corruption from None
     finally:
-        db.patches, db.ahead_ms, db.pending_jump = before
+        db.patches, db.ahead_ms, db.pending_jump, db.tunables = before

@@ -116,6 +116,9 @@ def script(body: str) -> Ops:
         "redis.call('xadd', 'k', '*', 'f', s)",
         "redis.call('rpush', 'k', s) redis.call('rename', 'k', i)",
         "redis.call('publish', 'channel', s)",
+        "redis.call('set', s .. i, '')",
+        "for j = 1, 5 do redis.call('set', i * 5 + j, '') end",
+        "for j = 1, 10 do redis.call('sadd', 'k', i * 10 + j) end",
     ],
 )
 def test_the_items_and_messages_of_a_script_count(leader: Leader, body: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,3 +149,22 @@ def test_a_collection_that_does_not_fit_into_an_entry_is_not_copied(leader: Lead
     for _ in range(10):
         leader(f"RPUSH list {ITEM}")
     assert leader("COPY list copy", "EXISTS copy") == [REFUSED, 0]
+
+
+@pytest.mark.parametrize("line", ["SETBIT {} {} 1", "SETRANGE {} {} x", "BITFIELD {} SET u8 0 1 SET u8 {} 1"])
+def test_one_command_does_not_build_a_string_far_above_the_limit(leader: Leader, line: str) -> None:
+    unit = 1 if "RANGE" in line else 8
+    assert leader(line.format("new", 2 * LIMIT_BYTES * unit), "EXISTS new") == [REFUSED, 0]
+    leader.apply(puts(b"stored", bytes(3 * LIMIT_BYTES)))
+    assert leader(line.format("stored", 2 * LIMIT_BYTES * unit)) != [REFUSED]
+
+
+def test_a_string_far_above_the_limit_is_not_written_again(leader: Leader) -> None:
+    leader.apply(puts(b"k", bytes(2 * LIMIT_BYTES)))
+    assert leader("COPY k new", "RENAME k new", "EXISTS new", "EXISTS k") == [REFUSED, REFUSED, 0, 1]
+
+
+def test_json_mset_of_many_matches_does_not_go_far_above_the_limit(leader: Leader) -> None:
+    leader(*[f"JSON.SET {key} $ [0,0,0,0]" for key in "abc"])
+    triples = " ".join(f'{key} $[*] "{ITEM}"' for key in "abc")
+    assert leader(f"JSON.MSET {triples}", "JSON.GET a") == [REFUSED, b"[0,0,0,0]"]

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.constants.tunables import Tunables
 from respkv.keyspace.hash_slot import slot_of
 from respkv.shard.protocol.legacy import Guarded
 from respkv.shard.protocol.operations import EXPIRE_OP
@@ -96,3 +97,9 @@ def test_a_corrupt_record_is_reported_as_it_is_for_any_other_entry(replicas: lis
     engine = replicas[0].engine
     with patch.object(engine, "find", side_effect=Damaged(engine.path, 0, "bad checksum")), pytest.raises(Damaged):
         add(replicas, ops("APPEND k 2"))
+
+
+def test_the_limit_that_follows_from_a_replicas_memory_does_not_apply(tmp_path: Path) -> None:
+    with leading(tmp_path, tunables=Tunables(entry_written_bytes_max=1000)) as replica:
+        add([replica], ops("SETRANGE long 5000 x", "INCR k"))
+        assert values(replica, b"long", b"k") == [bytes(5000) + b"x", b"1"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,12 @@ def test_the_smallest_cgroup_limit_applies(
 ) -> None:
     lay_out(tmp_path, cgroup, mountinfo, files)
     assert usable_bytes(tmp_path) == expected
+
+
+@pytest.mark.parametrize("limited", [resource.RLIMIT_DATA, resource.RLIMIT_AS])
+def test_a_resource_limit_applies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limited: int) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (1 << 20 if kind == limited else resource.RLIM_INFINITY, 0))
+    assert usable_bytes(tmp_path) == 1 << 20
 
 
 def test_the_name_of_a_mount_may_have_any_bytes(tmp_path: Path) -> None:
