@@ -221,7 +221,7 @@ class ScriptEngine:
             b"struct": library(struct_library(self._memory.limit_bytes)),
             b"math": library({b"random": self._math_random, b"randomseed": self._math_randomseed}),
         }
-        names = ("prelude", "json", "msgpack", "patterns")
+        names = ("prelude", "repeats", "json", "msgpack", "patterns")
         sources = [(files(__package__) / f"{name}.lua").read_bytes() for name in names]
         start = self._lua.eval("function(source, ...) return assert(loadstring(source, '@prelude'))(...) end")
         return start(sources[0], table_from(host), _FAILED, *sources[1:])

@@ -1,7 +1,7 @@
 -- The cjson library. Each instance has its own settings. `null` represents JSON's null.
 --
 -- On a large heap every function call runs the hook of prelude.lua, so the loops over items avoid calls.
-local null, function_of = ...
+local null, function_of, repeats = ...
 
 local byte, char, find, format, gsub, lower, match, sub =
   string.byte, string.char, string.find, string.format, string.gsub, string.lower, string.match, string.sub
@@ -165,6 +165,8 @@ local ESCAPES = {
 for code = 0, 31 do ESCAPES[char(code)] = ESCAPES[char(code)] or format("\\u%04x", code) end
 
 local SPECIAL = '[%c"\\/]'
+local LONG_BYTES = 256 -- the text of a longer string is kept in `out`, in case that string is repeated
+local SHALLOW_DEPTH = 4 -- a deeper table is marked in `out` while it is being encoded
 local KEY_TEXTS_UNTIL = 10000 -- in pieces; limits the cache if the keys are all different
 
 local function refuse(value, reason) fail("Cannot serialise %s: %s", type(value), reason) end
@@ -203,7 +205,10 @@ local encode_value
 
 -- `key_texts` caches the results of `key_text`, because objects tend to have the same keys.
 local function encode_table(value, out, count, depth, settings, key_texts)
-  if depth > settings.encode_max_depth then fail("Cannot serialise, excessive nesting (%d)", depth) end
+  if depth > settings.encode_max_depth or out[value] then -- a cycle would end at that depth, but much later
+    fail("Cannot serialise, excessive nesting (%d)", settings.encode_max_depth + 1)
+  end
+  if depth > SHALLOW_DEPTH then out[value] = true end
   local length, start = array_length(value, settings), count + 1
   if length then
     for i = 1, length do
@@ -215,7 +220,8 @@ local function encode_table(value, out, count, depth, settings, key_texts)
       local text = key_texts[key]
       if not text then
         text = key_text(key, settings)
-        if count < KEY_TEXTS_UNTIL and key ~= 0 then key_texts[key] = text end -- 0 and -0 have different texts
+        -- 0 and -0 have different texts.
+        if (count < KEY_TEXTS_UNTIL or #text > LONG_BYTES) and key ~= 0 then key_texts[key] = text end
       end
       out[count + 1] = ","
       out[count + 2] = text
@@ -223,19 +229,25 @@ local function encode_table(value, out, count, depth, settings, key_texts)
     end
     if count < start then count = start end
   end
+  if depth > SHALLOW_DEPTH then out[value] = nil end
   out[start] = length and "[" or "{" -- replaces the first comma
   out[count + 1] = length and "]" or "}"
   return count + 1
 end
 
+local encode_nested = repeats.skipping(encode_table)
+
 function encode_value(value, out, count, depth, settings, key_texts)
   local kind = type(value)
-  if kind == "string" then
+  if kind == "string" and #value > LONG_BYTES then
+    out[value] = out[value] or '"' .. gsub(value, SPECIAL, ESCAPES) .. '"'
+    value = out[value]
+  elseif kind == "string" then
     value = '"' .. gsub(value, SPECIAL, ESCAPES) .. '"'
   elseif kind == "number" then -- Lua itself converts a finite number with 14 digits
     value = settings.encode_number_precision == 14 and value - value == 0 and value .. "" or number_text(value, settings)
   elseif kind == "table" then
-    return encode_table(value, out, count, depth + 1, settings, key_texts)
+    return encode_nested(value, out, count, depth + 1, settings, key_texts)
   elseif kind == "boolean" then
     value = value and "true" or "false"
   elseif value == nil or value == null then
@@ -293,8 +305,10 @@ local function new()
   end)
   cjson.encode = function_of(function(...)
     if select("#", ...) ~= 1 then fail("bad argument #1 to 'encode' (expected 1 argument)") end
-    local out = {}
-    return concat(out, "", 1, encode_value((...), out, 0, 0, settings, {}))
+    local out = {bytes_left = 0}
+    local count = encode_value((...), out, 0, 0, settings, {})
+    repeats.fill(out)
+    return concat(out, "", 1, count)
   end)
   cjson.encode_sparse_array = function_of(function(convert, ratio, safe)
     local name = "encode_sparse_array"

@@ -1,5 +1,5 @@
 -- The cmsgpack library. `pack_number` and `unpack_number` convert doubles, and negative or 64-bit integers.
-local function_of, pack_number, unpack_number = ...
+local function_of, repeats, pack_number, unpack_number = ...
 
 local byte, char, format, sub = string.byte, string.char, string.format, string.sub
 local concat, floor, next, select, type, unpack = table.concat, math.floor, next, select, type, unpack
@@ -34,33 +34,41 @@ local function is_array(value)
   return largest == count, count
 end
 
-local function pack(value, out, level)
+local pack
+
+-- Like `pack`, it appends pieces to `out`, which holds `count` of them, and returns the new count.
+local pack_table = repeats.skipping(function(value, out, count, level)
+  local array, length = is_array(value)
+  count = count + 1
+  if array then
+    out[count] = head(length, 0x90, 16, 0xDC)
+    for i = 1, length do count = pack(value[i], out, count, level + 1) end
+  else
+    length = 0
+    for _ in next, value do length = length + 1 end
+    out[count] = head(length, 0x80, 16, 0xDE)
+    for key, item in next, value do count = pack(item, out, pack(key, out, count, level + 1), level + 1) end
+  end
+  return count
+end)
+
+function pack(value, out, count, level)
   local kind = type(value)
   if kind == "string" then
     local length = #value
-    out[#out + 1] = length >= 32 and length < 256 and char(0xD9, length) or head(length, 0xA0, 32, 0xDA)
-    out[#out + 1] = value
+    count = count + 1
+    out[count] = length >= 32 and length < 256 and char(0xD9, length) or head(length, 0xA0, 32, 0xDA)
   elseif kind == "number" then
-    out[#out + 1] = packed_number(value)
+    value = packed_number(value)
   elseif kind == "boolean" then
-    out[#out + 1] = value and "\195" or "\194"
+    value = value and "\195" or "\194"
   elseif kind ~= "table" or level == NESTING_MAX then
-    out[#out + 1] = "\192"
+    value = "\192"
   else
-    local array, count = is_array(value)
-    if array then
-      out[#out + 1] = head(count, 0x90, 16, 0xDC)
-      for i = 1, count do pack(value[i], out, level + 1) end
-    else
-      count = 0
-      for _ in next, value do count = count + 1 end
-      out[#out + 1] = head(count, 0x80, 16, 0xDE)
-      for key, item in next, value do
-        pack(key, out, level + 1)
-        pack(item, out, level + 1)
-      end
-    end
+    return pack_table(value, out, count, level)
   end
+  out[count + 1] = value
+  return count + 1
 end
 
 -- ---- unpacking: each function takes the text and a position, and returns a value and the position after it
@@ -165,10 +173,11 @@ end
 return {
   _NAME = "cmsgpack", _VERSION = "lua-cmsgpack 0.4.0", _COPYRIGHT = "", _DESCRIPTION = "MessagePack for Lua",
   pack = function_of(function(...)
-    local count, out = select("#", ...), {}
-    if count == 0 then fail("bad argument #0 to 'pack' (MessagePack pack needs input.)") end
-    for i = 1, count do pack((select(i, ...)), out, 0) end
-    return concat(out)
+    local arguments, out, count = select("#", ...), {bytes_left = 0}, 0
+    if arguments == 0 then fail("bad argument #0 to 'pack' (MessagePack pack needs input.)") end
+    for i = 1, arguments do count = pack((select(i, ...)), out, count, 0) end
+    repeats.fill(out)
+    return concat(out, "", 1, count)
   end),
   unpack = function_of(function(text)
     local values, count = unpack_some(checked("unpack", text), 1 / 0, 0)

@@ -132,6 +132,46 @@ def test_a_reply_that_repeats_a_string_is_refused_before_it_is_copied(engine: Sc
         run(engine, MEGABYTE + f"local t = {{}} for i = 1, 1e3 do t[i] = {element} end return t")
 
 
+EXPONENTIAL = {
+    "shared": "local t = {} for i = 1, 60 do t = {t, t, t, t} end ",
+    "cyclic": "local t = {} t[1], t[2], t[3], t[4] = t, t, {t}, t ",
+    "maps": "local t = {} for i = 1, 60 do t = {map = {a = t, b = t, c = t, d = t, e = t, f = t, g = t, h = t}} end ",
+}
+
+
+@pytest.mark.parametrize("table", EXPONENTIAL)
+def test_a_table_that_expands_exponentially_is_refused_in_few_steps(table: str) -> None:
+    engine = ScriptEngine(time.perf_counter)
+    with pytest.raises(Ended, match="reply exceeds maximum allowed size"):
+        run(engine, EXPONENTIAL[table] + "return t", checks=500)
+    for encode in ("cjson.encode", "cmsgpack.pack"):
+        text = run(engine, EXPONENTIAL[table] + f"return {encode}(t)", checks=500).text
+        assert "not enough memory" in text or "excessive nesting" in text
+
+
+def test_cjson_notices_a_cycle_before_it_repeats_much(engine: ScriptEngine) -> None:
+    script = "local t = {} for i = 1, 1e3 do t[i] = i end t[#t + 1] = t return cjson.encode(t)"
+    assert "excessive nesting (1001)" in run(engine, script, checks=500).text
+
+
+def test_cjson_escapes_a_repeated_string_once(engine: ScriptEngine) -> None:
+    script = "local s, t = ('x'):rep(1e5), {} for i = 1, 1e3 do t[i] = s end return cjson.encode(t)"
+    assert "not enough memory" in run(engine, script, checks=500).text
+
+
+@pytest.mark.parametrize("use", ["%s", "cjson.encode(%s)", "cmsgpack.pack(%s)"])
+def test_shared_tables_have_the_same_result_as_copies(engine: ScriptEngine, use: str) -> None:
+    leaf = "{1, ('a\\n'):rep(200), {ok = 'b'}, {}}"
+    shared = f"local t = {leaf} for i = 1, 15 do t = i < 6 and {{t, {{t}}, t}} or {{t}} end return "
+    copied = (
+        f"local function f(i) return i == 0 and {leaf} or i < 6 and {{f(i - 1), {{f(i - 1)}}, f(i - 1)}} "
+        "or {f(i - 1)} end local t = f(15) return "
+    )
+    reply = run(engine, shared + use % "{t, t}")
+    assert not isinstance(reply, RespError)
+    assert reply == run(engine, copied + use % "{t, f(15)}")
+
+
 REPEATED = ", ".join(["s"] * 60)
 DOUBLING = "local s = 'xxxxxxxxxxxxxxxx' " + "s = s .. s " * 18
 LARGE_STRINGS = {
@@ -347,12 +387,13 @@ def test_a_node_keeps_serving_after_scripts_run_out_of_memory(tmp_path: Path, no
 
 def test_cjson_makes_few_function_calls_per_value() -> None:
     """On a large heap, each call runs the hook that limits the size of arguments."""
-    count_calls = lua51.LuaRuntime().eval("""function(source, text)
-      local cjson, calls = loadstring(source)(newproxy(), function(each) return each end), 0
+    count_calls = lua51.LuaRuntime().eval("""function(repeats, source, text)
+      local cjson, calls = loadstring(source)(newproxy(), function(each) return each end, loadstring(repeats)(1e9)), 0
       debug.sethook(function() calls = calls + 1 end, "c")
       assert(#cjson.encode(cjson.decode(text)) == #text)
       debug.sethook()
       return calls
     end""")
     text = "[" + ",".join(['{"id":12.5,"name":"a b","tags":["c"]}'] * 100) + "]"
-    assert count_calls(files("respkv.scripting").joinpath("json.lua").read_text(), text) < 10 * 500
+    sources = [files("respkv.scripting").joinpath(f"{name}.lua").read_text() for name in ("repeats", "json")]
+    assert count_calls(*sources, text) < 10 * 500

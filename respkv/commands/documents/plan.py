@@ -29,7 +29,8 @@ _BYTES_PER_WORK: Final = 64
 class Plan:
     """Changes to the document at `key`. Each location refers to the document as the earlier changes leave it.
 
-    The methods raise RespError beyond the limits on depth and work. The size may exceed its limit until `check_size`.
+    The methods raise RespError beyond the limits on depth and work. The size may exceed its limit until `check_size`,
+    by as much as later changes could remove.
     Values are copied when they are applied, so one value may be planned for many locations. `argument_bytes` is the
     size of the text from which they were parsed.
 
@@ -42,6 +43,7 @@ class Plan:
         self._db, self._key = db, key
         self._document = db.collection(DocumentValue, key)
         self._size_bytes = 0 if self._document is None else self._document.size_bytes
+        self._removable_bytes = self._stored_bytes = self._size_bytes
         self.to_text = printer(self._size_bytes + argument_bytes, db.suspender.check)
         self._changes: list[tuple[str, Location, tuple[Any, ...]]] = []
         self._draft: list[Any] = []  # the result of `content`, in a list so that the root has a parent too
@@ -51,6 +53,10 @@ class Plan:
     @property
     def exists(self) -> bool:
         return self._document is not None or bool(self._changes)
+
+    @property
+    def growth_bytes(self) -> int:
+        return self._size_bytes - self._stored_bytes
 
     def content(self) -> Any:
         """The document after the planned `put` and `remove` calls, or `ABSENT`. The caller must not modify it."""
@@ -106,11 +112,14 @@ class Plan:
     def _add(self, growth_bytes: int, method: str, location: Location, *arguments: Any) -> None:
         self.budget.spend(_CHANGE_WORK)
         self._size_bytes += growth_bytes
+        if self._size_bytes - self._removable_bytes > DOCUMENT_BYTES_MAX:
+            raise too_large()
         self._changes.append((method, location, arguments))
 
     def check_size(self) -> None:
         if self._size_bytes > DOCUMENT_BYTES_MAX:
             raise too_large()
+        self._removable_bytes = self._size_bytes
 
     def apply(self, event: bytes) -> bool:
         """Checks the size, makes the changes and emits the keyspace event `event`. Returns whether there were any."""

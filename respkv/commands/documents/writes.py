@@ -21,6 +21,7 @@ from respkv.commands.documents.common import (
 from respkv.commands.documents.plan import ABSENT, Plan, outermost
 from respkv.documents.codec import Json, compact
 from respkv.documents.paths import Location, Match, Path, compile_path, follow
+from respkv.keyspace.changes import require_room
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import MODULE
@@ -110,13 +111,16 @@ def plan_mset(db: Db, args: list[bytes]) -> list[Plan]:
     if len(args) % 3 != 1:
         raise errors.arity("json.mset")
     plans: dict[bytes, Plan] = {}
-    argument_bytes = sum(map(len, args))
+    argument_bytes, growth_bytes = sum(map(len, args)), 0
     for key, path, text in zip(args[1::3], args[2::3], args[3::3], strict=True):
         if key not in plans:
             plans[key] = Plan(db, key, argument_bytes)
+        growth_bytes -= plans[key].growth_bytes
         if not _plan_set(db, plans[key], compile_path(path), parse_value(db, text)):
             raise no_path()
         plans[key].check_size()
+        growth_bytes += plans[key].growth_bytes
+        require_room(growth_bytes, db.batch, db.tunables)
         db.suspender.check()
     return list(plans.values())
 

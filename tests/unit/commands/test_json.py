@@ -9,6 +9,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from respkv.commands.core.table import all_specs
+from respkv.commands.documents import plan
 from respkv.constants.tunables import Tunables
 from respkv.documents.codec import DEPTH_MAX, DOCUMENT_BYTES_MAX, parse, serialize
 from respkv.keyspace.collections.documents import DocumentValue
@@ -321,6 +322,20 @@ def test_a_write_cannot_exceed_the_limit_on_size(shard: OneShard) -> None:
     assert (shard("JSON.SET k n 11"), shard("JSON.ARRPOP k a")) == (OK, b"3")
 
 
+@pytest.mark.parametrize("line", ["SET k $[*]", "MSET k $[*]", "MERGE k $[*]", "ARRAPPEND k $[*]"])
+def test_a_write_to_many_matches_stops_at_the_limit_on_size(shard: OneShard, line: str) -> None:
+    shard([b"JSON.SET", b"k", b"$", serialize([[]] * 1000)])
+    with patch.object(plan, "DOCUMENT_BYTES_MAX", 10_000), patch.object(plan, "check_depth") as measured:
+        assert "would exceed the limit" in shard(f'JSON.{line} "{"x" * 1000}"').text
+    assert measured.call_count < 20
+
+
+def test_later_matches_may_make_room_for_earlier_ones(shard: OneShard) -> None:
+    shard([b"JSON.SET", b"k", b"$", serialize([0] * 8 + ["x" * 9900])])
+    with patch.object(plan, "DOCUMENT_BYTES_MAX", 10_000):
+        assert shard(f'JSON.SET k $[*] "{"x" * 1000}"') == OK
+
+
 @pytest.mark.slow
 def test_the_limit_on_size_applies_to_the_printed_value(shard: OneShard) -> None:
     text = b'[1e15,"%b"]' % (b"x" * (DOCUMENT_BYTES_MAX - 10))
@@ -330,7 +345,8 @@ def test_the_limit_on_size_applies_to_the_printed_value(shard: OneShard) -> None
 @pytest.mark.slow
 def test_the_work_of_a_write_is_limited(shard: OneShard) -> None:
     shard(b"JSON.SET k $ " + (text := serialize([0] * 1000)))
-    assert "takes too long" in shard(b'JSON.SET k $[*] "%b"' % (b"x" * (1 << 20))).text
+    with patch("respkv.documents.selectors.WORK_MAX", 100_000):
+        assert "takes too long" in shard(b'JSON.SET k $[*] "%b"' % (b"x" * (1 << 20))).text
     assert shard("JSON.GET k") == text
 
 
