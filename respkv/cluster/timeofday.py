@@ -5,6 +5,8 @@ node therefore keeps time with `Clock.now` and uses wall clocks only to correct 
 
 - Nodes send each other their wall clock times. A node follows its own wall clock while that is within `NEAR_S` of the
   median (the lower median for an even count), and the median otherwise. One wrong clock out of three has no effect.
+- A reading that was delayed, as in the socket of a paused node, looks like a clock that was set back. It is ignored
+  unless it is earlier than the previous reading, or the two have arrived at about the pace at which they were sent.
 - The processes of one machine share a wall clock, so they count as one clock: the median of their readings. Nodes are
   on one machine if they have the same host and the same explicit zone. A node without a zone counts separately.
 - Small differences are corrected by slewing: the estimate runs faster or slower by the fraction `SLEW_RATE`.
@@ -35,6 +37,7 @@ log = structlog.get_logger()
 NEAR_S: Final = 1.0
 SLEW_RATE: Final = 0.01
 UPDATE_INTERVAL_S: Final = 0.02
+_DELAY_S: Final = NEAR_S / 4  # a reading that is this far behind its predecessors may have been delayed
 
 
 class TimeOfDay:
@@ -54,6 +57,7 @@ class TimeOfDay:
         now = self._updated_at = self._now()
         self._offset_s = self._own_offset_s = self._unix_s() - now
         self._peer_offsets_s: dict[str, float] = {}
+        self._last_readings: dict[str, tuple[float, float]] = {}  # by peer: Unix time and offset, even if ignored
         self._lacks_baseline = True
         self._differs = False
         self._jumped_at: float | None = None
@@ -78,9 +82,19 @@ class TimeOfDay:
         return PendingJump(estimate_ms, estimate_ms + self._pending_ms)
 
     def on_peer_time(self, peer: str, unix_ms: int) -> None:
-        """Records that the wall clock of node `peer` has just read `unix_ms`."""
+        """Records a reading of the wall clock of node `peer` that has just arrived."""
+        unix_s = unix_ms / 1000
+        offset_s = unix_s - self._now()
         self._lacks_baseline = self._lacks_baseline or peer not in self._peer_offsets_s
-        self._peer_offsets_s[peer] = unix_ms / 1000 - self._now()
+        if not self._may_be_delayed(peer, unix_s, offset_s):
+            self._peer_offsets_s[peer] = offset_s
+        self._last_readings[peer] = unix_s, offset_s
+
+    def _may_be_delayed(self, peer: str, unix_s: float, offset_s: float) -> bool:
+        if peer not in self._peer_offsets_s or offset_s >= self._peer_offsets_s[peer] - _DELAY_S:
+            return False
+        last_unix_s, last_offset_s = self._last_readings[peer]
+        return 0 <= unix_s - last_unix_s <= 2 * abs(offset_s - last_offset_s)
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Learns from `cluster_map` which nodes share a machine, and forgets the clocks of removed nodes."""
@@ -90,6 +104,7 @@ class TimeOfDay:
         }
         for node in cluster_map.removed:
             self._peer_offsets_s.pop(node, None)
+            self._last_readings.pop(node, None)
 
     def _clocks(self, own_s: float) -> list[float]:
         """Returns the offset of each machine's wall clock. `own_s` is that of this node."""

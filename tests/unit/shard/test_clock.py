@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.timeofday import TimeOfDay
@@ -139,6 +140,36 @@ def test_clocks_are_counted_per_machine(clocks: Clocks, hosts: str, zones: str, 
         day.on_peer_time(peer, int((UNIX_S + peer_error_s) * 1000))
     clocks.passes(1)
     assert abs(error_s(day, clocks)) < 0.01
+
+
+def hear_peers(day: TimeOfDay, unix_s: float) -> None:
+    for peer in "bc":
+        day.on_peer_time(peer, int(unix_s * 1000))
+
+
+@pytest.mark.parametrize("pause_s", [2.5, 10, HOUR_S])
+def test_readings_that_waited_during_a_pause_are_no_jump(clocks: Clocks, day: TimeOfDay, pause_s: float) -> None:
+    with capture_logs() as events:
+        for _ in range(2):
+            hear_peers(day, paused_at := clocks.wall_s())
+            clocks.passes(0.1)
+            clocks.running_s += pause_s
+            for sent_after_s in (1, 2):  # then the peers close their links
+                hear_peers(day, paused_at + sent_after_s)
+                clocks.passes(0.025)
+                assert day.pending_jump() is None
+            clocks.passes(1)
+    assert not events
+
+
+@pytest.mark.parametrize(("silence_s", "readings"), [(1, 1), (100, 2)])
+def test_peers_that_were_set_back_are_noticed(clocks: Clocks, day: TimeOfDay, silence_s: float, readings: int) -> None:
+    hear_peers(day, clocks.wall_s())
+    clocks.passes(silence_s)
+    for _ in range(readings):
+        hear_peers(day, clocks.wall_s() - 60)
+        clocks.passes(1)
+    assert day.pending_jump() is not None
 
 
 def test_the_clocks_of_removed_nodes_are_forgotten(clocks: Clocks, day: TimeOfDay) -> None:
