@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from respkv.config import timeouts
 from respkv.config.errors import ConfigError, parsing
 from respkv.config.limits import OutputLimits, output_limits
 from respkv.config.redis import ALIASES, FIXED, IMMUTABLE, WITHOUT_EFFECT, as_text
@@ -78,7 +79,7 @@ class Live:
         self._remembered: dict[str, str] = {}
         self._parameters: dict[str, Parameter] | None = None
         self._watchers: list[Callable[[Config], None]] = []
-        self._guards: list[Callable[[Config], None]] = []
+        self._guards: list[Callable[[Config], None]] = [timeouts.check]
 
     def watch(self, watcher: Callable[[Config], None]) -> None:
         """Calls `watcher` with the configuration now and after each change."""

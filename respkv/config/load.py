@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from respkv.config import redis_directives, secret_file
+from respkv.config import redis_directives, secret_file, timeouts
 from respkv.config.cumulative import CUMULATIVE, combine
 from respkv.config.environment import unread_passwords, variables
 from respkv.config.errors import ConfigError, parsing
@@ -435,6 +435,7 @@ def _resolve(values: dict[str, Any]) -> Config:
     for field in ("port", "cluster_port", "peer_port"):
         own[field] = own.get(field) or getattr(mine, field)
     own |= _implied_tls(own, has_cluster_port=has_cluster_port, has_secret=bool(cluster.get("secret")))
+    own = timeouts.defaults(own.get("election_timeout_ms", Config.election_timeout_ms)) | own
     cluster |= {"shards_open": "shards" not in cluster, "replicas_open": "replicas" not in cluster}
     cluster.setdefault("replicas", min(Cluster.replicas, len(nodes)))
     config = Config(**own, cluster=Cluster(**cluster, nodes=nodes))
@@ -508,11 +509,7 @@ def _check(config: Config) -> None:
         )
     if (len(cluster.nodes) > 1 or config.join) and not cluster.secret:
         raise ConfigError("cluster.secret", "must be set to the same value on every node of a multi-node cluster")
-    if config.heartbeat_ms * 2 > config.election_timeout_ms:
-        raise ConfigError(
-            "heartbeat-ms",
-            f"must be at most half of election-timeout-ms ({config.election_timeout_ms}), not {config.heartbeat_ms}",
-        )
+    timeouts.check(config)
     ports: dict[int, str] = {}
     plain = ("port", "cluster-port", "peer-port", "shared-port", "metrics-port", "sentinel-port")
     for name in (*plain, "tls-port", "tls-cluster-port"):

@@ -208,7 +208,7 @@ def test_a_flush_by_a_script_of_an_unrestricted_user_is_logged_by_the_clients_no
 
 def test_a_leader_without_a_majority_refuses_a_backup(nodes: TestCluster) -> None:
     leader, followers = nodes.leader(0), nodes.followers(0)
-    leader.call("CONFIG", "SET", "cluster-timeout-ms", "500")
+    leader.call("CONFIG", "SET", "cluster-timeout-ms", "2001")  # the least that the election timeout allows
     try:
         for follower in followers:
             follower.freeze()

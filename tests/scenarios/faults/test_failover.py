@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.config import load
 from tests.scenarios.faults.load import Client, Round, Writer, clients_on, running, wait_for_progress, writing
 from tests.sim.cluster import Sim
 from tests.support.write_log import assert_no_errors, on_other_nodes
@@ -127,3 +128,13 @@ def test_a_lock_keeps_a_single_holder_when_its_leader_is_killed(sim):
     assert mine.extend(60)
     mine.release()
     assert other.acquire()
+
+
+@pytest.mark.parametrize("election_timeout_ms", [2000, 4000])
+def test_a_longer_election_timeout_keeps_a_silent_failover_a_pause(election_timeout_ms):
+    config = load(environ={}, flags={"election-timeout-ms": str(election_timeout_ms)})
+    with Sim(election_timeout_ms=election_timeout_ms, cluster_timeout_ms=config.cluster_timeout_ms) as sim:
+        sim.call("b", "SET counter 0")
+        sim["a"].pause()
+        clients = [sim.send("b", "INCR counter"), sim.send("c", "GET missing")]
+        assert [client.reply() for client in clients] == [1, None]
