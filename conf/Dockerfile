@@ -1,7 +1,7 @@
 # One respkv node. From the root of the repository:
 #
 #   docker build -f conf/Dockerfile -t respkv .
-#   docker run --rm -p 127.0.0.1:6379:6379 -e RESPKV_REQUIREPASS=PASSWORD -v respkv:/data respkv
+#   docker run --rm --stop-timeout 30 -p 127.0.0.1:6379:6379 -e RESPKV_REQUIREPASS=PASSWORD -v respkv:/data respkv
 #   RESPKVCLI_AUTH=PASSWORD respkv shell PING    # or redis-cli -a PASSWORD ping
 #
 # RESPKV_REQUIREPASS_FILE=/run/secrets/NAME reads the password from a Docker secret instead. Without a password, the node

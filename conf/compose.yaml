@@ -16,7 +16,7 @@ x-node: &node
     context: ..
     dockerfile: conf/Dockerfile
   restart: unless-stopped
-  stop_grace_period: 15s
+  stop_grace_period: 30s  # a stopping node waits up to 20 s for commands in flight
   healthcheck:  # requests /readyz; `docker compose up --wait` returns once the cluster serves
     test: [CMD, /opt/respkv/bin/python, -m, respkv.health]
     interval: 5s

@@ -14,6 +14,10 @@ from typing import Final
 import msgspec
 
 TUNABLES_VARIABLE: Final = "RESPKVTEST_TUNABLES"
+POP_STOP_S: Final = 15.0
+"""How long a stopping node waits beyond `node_stop_s` for pops in flight."""
+STOP_GRACE_S: Final = 30.0
+"""The time that every supervisor gives a stopping node. It covers both waits, and the closing of the files."""
 
 
 class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -254,7 +258,7 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The time to wait for the status or the plan of a membership change."""
     change_blocked_s: float = 15.0
     """How long to wait for a blocked change; longer than an election or a node's restart."""
-    supervisor_stop_s: float = 10.0
+    supervisor_stop_s: float = STOP_GRACE_S
     """`respkv cluster` kills the nodes that have not stopped by then."""
     import_batch_commands: int = 1000
     import_retry_s: float = 1.0
@@ -268,7 +272,7 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The interval at which a starting node logs its progress."""
     embedded_start_timeout_s: float = 600.0
     """It starts again whenever the node reports that it is still loading its data."""
-    embedded_stop_timeout_s: float = 30.0
+    embedded_stop_timeout_s: float = STOP_GRACE_S
     fixture_cleanup_timeout_s: float = 30.0
     """`respkv_client` restarts a server that takes longer to reset."""
 

@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from respkv.constants.tunables import DEFAULT_TUNABLES, POP_STOP_S, STOP_GRACE_S
 from tests.support.cluster import ROOT
 from tests.support.systemd import ARCHIVER, FOLLOWER, NODE, UNITS, parse_section
 
@@ -35,6 +36,27 @@ def test_the_node_outlives_the_oom_kill_of_a_child_process() -> None:
 @pytest.mark.parametrize("unit", [ARCHIVER, FOLLOWER])
 def test_a_tool_stops_before_a_local_node_but_does_not_need_one(unit: str) -> None:
     assert [name for name, words in directives(unit, "Unit").items() if NODE in words] == ["After"]
+
+
+@pytest.mark.parametrize(
+    ("file", "setting"),
+    [
+        ("conf/respkv.service", "TimeoutStopSec="),
+        ("conf/compose.yaml", "stop_grace_period: "),
+        ("conf/kubernetes.yaml", "terminationGracePeriodSeconds: "),
+        ("conf/chart/templates/statefulset.yaml", "terminationGracePeriodSeconds: "),
+        ("conf/Dockerfile", "--stop-timeout "),
+        ("docs/install.md", "--stop-timeout "),
+    ],
+)
+def test_every_supervisor_gives_a_stopping_node_the_same_time(file: str, setting: str) -> None:
+    assert re.findall(rf"{setting}(\d+)", (ROOT / file).read_text()) == [f"{STOP_GRACE_S:.0f}"]
+
+
+def test_no_supervisor_kills_a_node_that_waits_for_pops() -> None:
+    tunables = DEFAULT_TUNABLES
+    assert tunables.supervisor_stop_s == tunables.embedded_stop_timeout_s == STOP_GRACE_S
+    assert tunables.node_stop_s + POP_STOP_S < STOP_GRACE_S
 
 
 def test_compose_requires_only_the_variables_that_its_instructions_export() -> None:
