@@ -40,6 +40,18 @@ def test_a_slow_disk_on_one_node_does_not_affect_clients_of_others(sim):
         assert_no_errors(on_other_nodes(writers, "c"))
 
 
+def test_a_paused_node_does_not_take_the_pings_that_waited_for_a_clock_jump():
+    with Sim() as sim:
+        sim.run(2)
+        sim["c"].pause(7)
+        sim.run(3)
+        for name in "ab":  # real peers stop sending when they close their links to a silent node
+            sim[name].pause(5)
+        sim.run(4.1)
+        assert sim.act("c", sim["c"].core.time_of_day.pending_jump) is None
+        assert sim.events("clock_differs") + sim.events("clock_jumped") == []
+
+
 def test_low_disk_space_rejects_writes_as_not_applied_and_serves_reads(sim):
     """All disks are nearly full, because any node may become the leader."""
 
