@@ -27,6 +27,7 @@ from respkv.cli.machine_supervisor import MachineSupervisor
 from respkv.cli.output import print_error, suggest_node
 from respkv.cli.process import running_pid
 from respkv.cli.supervisor import is_port_in_use, node_environment
+from respkv.cluster.map import ClusterMap
 from respkv.config import Config, ConfigError, load, options
 from respkv.config.guessable import NEW_SECRET_NEEDED, has_guessable_secret
 from respkv.config.machine import FILE, PROCESSES_MAX, Machine, check_ports, process_environment
@@ -84,8 +85,9 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables, *, init_only: 
         conflicts = [] if is_new else _ignored_flags(flags, machine.config)
         for line in conflicts:
             print_error(line)
-        numbers, removed = _processes(directory, machine, requested)
-        for number, content in machine.process_files(numbers, usable_bytes()).items():
+        newest = _newest_map(directory)
+        numbers, removed = _processes(directory, machine, requested, newest)
+        for number, content in machine.process_files(numbers, usable_bytes(), has_changed=newest is not None).items():
             cluster_files.write(directory / f"node-{number}" / "respkv.toml", content)
         environ = process_environment(os.environ)
         configs = {path.parent: load(path, environ) for path in cluster_files.node_files(directory)}
@@ -132,13 +134,20 @@ def _requested_count(flags: ClusterFlags, *, is_new: bool) -> int:
     return int(text)
 
 
-def _processes(directory: Path, machine: Machine, requested: int) -> tuple[list[int], set[str]]:
+def _newest_map(directory: Path) -> ClusterMap | None:
+    """Returns the newest cluster map that a process has stored, or None if the membership has never changed."""
+    maps = (changed_map(path.parent) for path in cluster_files.node_files(directory))
+    return max(filter(None, maps), key=lambda each: each.revision, default=None)
+
+
+def _processes(
+    directory: Path, machine: Machine, requested: int, newest: ClusterMap | None
+) -> tuple[list[int], set[str]]:
     """Returns the numbers of the processes to run, and the ids of the nodes that were removed from the cluster.
 
     A process runs if it is among the first `requested`, has a directory or is a member, unless it was removed.
     """
     directories = {int(path.parent.name[5:]): path.parent for path in cluster_files.node_files(directory)}
-    newest = max(filter(None, map(changed_map, directories.values())), key=lambda each: each.revision, default=None)
     members = [node.id for node in machine.config.cluster.nodes] if newest is None else newest.node_ids
     removed = set(() if newest is None else newest.removed)
     existing = (directories.keys() | machine.numbers_of(members)) - machine.numbers_of(removed)

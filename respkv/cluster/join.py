@@ -3,6 +3,8 @@
 The command needs no password. Instead each side signs its message with the cluster secret (HMAC-SHA-256), and the
 response's signature also covers the request, which contains a nonce. The secret itself is never sent. Replaying a
 request changes nothing, because joining twice has no effect and the ids of removed nodes are refused.
+
+A member that has lost its disk joins again, so every member must know whom to ask (`missing_join`).
 """
 
 from __future__ import annotations
@@ -13,7 +15,8 @@ from typing import Final
 
 import msgspec
 
-from respkv.cluster.topology import Node
+from respkv.cluster.topology import Node, Topology
+from respkv.config import Config
 
 REQUEST_BYTES_MAX: Final = 4096
 
@@ -37,6 +40,20 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     tls_cluster: str = ""
     lacks_credentials: bool = False
     protocol: int = 4
+
+
+def missing_join(config: Config, topology: Topology) -> str:
+    """Returns the value that a member of `topology` needs for its option `join`, or "" if it needs none.
+
+    A member whose configuration names no other node takes a lost disk for a first start (`respkv.node.standalone`).
+    """
+    if config.join or len(config.cluster.nodes) != 1:
+        return ""
+    others = [node for node in topology.nodes if node.id != config.node]
+    if config.shared_port and all(node.host == config.self_node.host for node in others):
+        return ""  # `respkv cluster --processes` sets the option at its next start
+    scheme = "rediss://" if config.tls_port == config.port else ""
+    return ",".join(f"{scheme}{node.address}" for node in others)
 
 
 def sign_request(secret: str, request: bytes) -> bytes:

@@ -66,6 +66,14 @@ def overridden_warning(option: str, nodes: Sequence[str]) -> str:
     return f"the credentials in `{option}` on {', '.join(nodes)} are not those in force: {remedy}"
 
 
+def missing_join_warning(node: str, members: str) -> str:
+    """Returns the warning that `node` lacks the option `join`, whose value should be `members`."""
+    return (
+        f"{node} would serve an empty database after losing its disk, because its configuration names no other node:"
+        f' add join = "{members}" to it, and restart {node}'
+    )
+
+
 def cluster_warnings(nodes: int, replicas: int, *, has_example_secret: bool) -> dict[str, str]:
     """Returns warnings by option name for a cluster of `nodes` nodes that keeps `replicas` replicas of each shard."""
     found = {}

@@ -104,8 +104,13 @@ class Machine:
             limits["maxmemory-clients"] = str(config.maxmemory_clients)
         return limits
 
-    def process_files(self, numbers: Collection[int], memory_bytes: int) -> dict[int, str]:
-        """Returns the content of the configuration file of each process in `numbers`. Raises ConfigError."""
+    def process_files(
+        self, numbers: Collection[int], memory_bytes: int, *, has_changed: bool = False
+    ) -> dict[int, str]:
+        """Returns the content of the configuration file of each process in `numbers`. Raises ConfigError.
+
+        `has_changed` means that the cluster has had a membership change.
+        """
         import tomlkit  # slow to import, and every node imports this module
 
         config = self.config
@@ -119,16 +124,16 @@ class Machine:
                 common[name] = str(value.absolute())
         common |= self.limits(max(1, len(numbers)), memory_bytes)
         table = tomlkit.dumps({"cluster": cluster})
-        return {
-            number: f"{GENERATED_HEADER}{tomlkit.dumps(common | self._own_settings(number, numbers))}\n{table}"
-            for number in numbers
-        }
+        own = {number: self._own_settings(number, numbers, has_changed=has_changed) for number in numbers}
+        return {number: f"{GENERATED_HEADER}{tomlkit.dumps(common | own[number])}\n{table}" for number in numbers}
 
-    def _own_settings(self, number: int, numbers: Iterable[int]) -> dict[str, int | str]:
+    def _own_settings(self, number: int, numbers: Iterable[int], *, has_changed: bool) -> dict[str, int | str]:
         config, node = self.config, self.node_id(number)
         own: dict[str, int | str] = {"node": node, "dir": "."}
         own |= {name: port + number - 1 for name in _CONSECUTIVE if (port := _value(config, name))}
-        founders = () if config.join else config.cluster.nodes
+        # A sole founder that has lost its directory must rejoin the others, and not found a second cluster.
+        has_founded = has_changed and len(config.cluster.nodes) == 1
+        founders = () if config.join or has_founded else config.cluster.nodes
         if node not in {founder.id for founder in founders}:
             host = config.self_node.host
             members = [HostPort(host, config.port + other - 1) for other in numbers if other != number]

@@ -1,8 +1,8 @@
 """Prevents a cluster member that has lost its disk from starting a second cluster at the same address.
 
-The first node of a cluster that grew by `--join` is configured as a single node. With an empty directory it cannot tell
-a first start from a lost disk. The other members can: they keep dialing it, and their cluster map lists its id and
-address.
+The first node of a cluster that grew by `--join` is configured as a single node until it gets that option too, which
+the planner requires before it adds a replica. Until then, it cannot tell a first start from a lost disk. The other
+members can: they keep dialing it, and their cluster map lists its id and address.
 
 | the member's map arrives                | consequence                                                          |
 | --------------------------------------- | -------------------------------------------------------------------- |

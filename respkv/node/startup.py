@@ -19,11 +19,12 @@ import structlog
 from msgspec.structs import replace
 
 from respkv.cluster import map_store
+from respkv.cluster.join import missing_join
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config, ConfigError
-from respkv.config.advice import cluster_warnings
+from respkv.config.advice import cluster_warnings, missing_join_warning
 from respkv.config.guessable import NEW_SECRET_NEEDED, is_example_secret, may_bootstrap
 from respkv.fileio.disk import Disk
 from respkv.fileio.removal import remove_tree
@@ -189,14 +190,8 @@ def refuse_non_member(directory: Path, node: str, cluster_map: ClusterMap) -> No
 def _warn_about_addresses(config: Config, cluster_map: ClusterMap) -> None:
     """Warns of settings that may prevent this member and the rest of its cluster from reaching each other."""
     nodes = cluster_map.topology.nodes
-    if len(nodes) > 1 and not config.join and len(config.cluster.nodes) == 1:
-        log.warning(
-            "unsafe_configuration",
-            option="join",
-            reason="the configuration names no other node, so after losing its disk this node rejoins only if a member"
-            " dials it at startup, and otherwise serves an empty database until one does: set join to the address of"
-            " another member",
-        )
+    if members := missing_join(config, cluster_map.topology):
+        log.warning("unsafe_configuration", option="join", reason=missing_join_warning(config.node, members))
     recorded = cluster_map.topology.node(config.node)
     _warn_if_address_differs(config, recorded)
     if is_loopback(recorded.host) and not all(is_loopback(node.host) for node in nodes):

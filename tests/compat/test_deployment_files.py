@@ -422,9 +422,10 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
         cluster["n1"].options["TLS_CLUSTER"] = "no"
         cluster["n1"].options["METRICS_PORT"] = str(port)
         cluster.start()
+        cluster.join("n2", DISK_HEADROOM_BYTES=str(1 << 50))
+        cluster.restart_with_join()
         with redis.Redis(cluster["n1"].host, cluster["n1"].port) as client:
             client.execute_command(*report())
-        cluster.join("n2", DISK_HEADROOM_BYTES=str(1 << 50))
         cluster.change("shard", "replicas", "2", "--no-wait")  # waits for disk space on n2
         wait_until(lambda: ("respkv_change_progress_ratio", frozenset()) in served(), "the change is reported")
         assert assumed - served() == set()

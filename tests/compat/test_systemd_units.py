@@ -279,6 +279,7 @@ def add_replica(site: Site) -> NodeProcess:
     node = site.restrict(site.cluster.add_node("n2", JOIN=f"localhost:{site.first.port}"))
     node.start()
     site.wait(lambda: node.answers() and site.first.is_connected_to(node.name), "the node has joined")
+    site.cluster.restart_with_join()
     copy_under_writes(site, node)
     return node
 

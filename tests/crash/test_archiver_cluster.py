@@ -154,6 +154,7 @@ def test_a_single_node_gets_a_peer_and_a_shard_and_loses_the_shard(tmp_path: Pat
     with stable_cluster(tmp_path / "data", 1, 1) as cluster, archiving(directory, cluster["n1"]) as archiver:
         archiver.assert_holds(data := write(cluster["n1"]))
         n2 = cluster.join("n2")
+        cluster.restart_with_join()
         cluster.change("shard", "add")
         archiver.assert_holds(data := data | write(n2))
         wait_reported(n2)

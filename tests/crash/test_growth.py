@@ -1,4 +1,4 @@
-"""A single node with data grows to 3 and 5 nodes and shrinks to 3 other ones, and no client notices."""
+"""A single node with data grows to 3 and 5 nodes and shrinks to 3 other ones. Clients notice only its restart."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ pytestmark = pytest.mark.campaign
 
 def test_no_command_fails_while_all_nodes_are_replaced(tmp_path: Path) -> None:
     with MembershipTrial(tmp_path / "cluster", shards=3, **UNDISTURBED) as trial:
+        trial.join()
+        trial.join()
+        trial.wait_for_messages()
+        trial.assert_undisturbed()
+        trial.restart_with_join()
         view = ClusterClient(trial.cluster["n1"])
         view.start()
         try:
-            trial.join()
-            trial.join()
             trial.change("shard", "replicas", "3")
             blocked = trial.join().connect(START_S)  # it waits through all remaining changes
             blocked.sendall(b"BLPOP wake 0\r\n")

@@ -18,7 +18,9 @@ def cluster(tmp_path: Path) -> Iterator[TestCluster]:
     with running_cluster(tmp_path, nodes=1, shards=2) as cluster:
         cluster.join("n2")
         cluster.join("n3")
+        cluster.restart_with_join()
         cluster.change("shard", "replicas", "3")
+        del cluster["n1"].options["JOIN"]
         wait_until(lambda: cluster["n1"].call("SET", "before", "the loss"))
         cluster["n1"].kill()
         for path in cluster["n1"].directory.iterdir():

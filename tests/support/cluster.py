@@ -384,6 +384,15 @@ class TestCluster:
         wait_until(lambda: member.is_connected_to(name), f"{member.name} is connected to {name}")
         return node
 
+    def restart_with_join(self) -> None:
+        """Restarts the first node of a grown cluster with the option `join`, without which no replica is added."""
+        first, *others = self.nodes
+        first.options["JOIN"] = first.info()["missing_join"]
+        assert first.stop() == 0
+        first.start()
+        self.wait_ready()
+        wait_until(lambda: all(first.is_connected_to(node.name) for node in others), f"{first.name} has its links")
+
     def operate(self, *words: str, through: NodeProcess | None = None) -> subprocess.CompletedProcess[str]:
         """Runs `respkv WORDS --url ...` against a member, by default the first that is running."""
         return (through or self.running[0]).operate(*words)

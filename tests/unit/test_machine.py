@@ -16,6 +16,7 @@ import pytest
 
 from respkv.cli import machine, main, supervisor
 from respkv.cli.machine_supervisor import BACKOFF_MAX_S, STABLE_S, Backoff, MachineSupervisor
+from respkv.cluster.join import missing_join
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError, load
@@ -106,6 +107,17 @@ def test_a_joining_machine_keeps_its_settings_for_later_runs(tmp_path: Path, mon
     ]
     monkeypatch.delenv("RESPKV_CLUSTER_SECRET")
     assert init(tmp_path) == configs
+
+
+def test_a_sole_founder_rejoins_the_processes_that_have_joined_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    init(tmp_path, "--processes", "1")
+    first, second = init(tmp_path, "--processes", "2")
+    grown = ClusterMap.initial(Topology.from_config(second))
+    assert (first.join, missing_join(first, grown.topology)) == ("", "")
+    monkeypatch.setattr(machine, "changed_map", lambda _directory: grown)
+    assert [each.join for each in init(tmp_path)] == ["127.0.0.1:7002", "127.0.0.1:7001"]
 
 
 def test_later_runs_add_processes_but_never_drop_one(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

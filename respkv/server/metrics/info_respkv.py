@@ -32,6 +32,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from respkv.cluster.comparison import ComparisonReport
+from respkv.cluster.join import missing_join
 from respkv.config.advice import secret_mistakes
 from respkv.config.guessable import is_example_secret
 from respkv.control.status_info import to_info
@@ -135,6 +136,7 @@ def respkv(sources: MetricSources) -> Fields:
         **shortage_fields(sources),
         "replication_factor": min(len(shard.replicas) for shard in topology.owning_shards),
         "members_refounded": "+".join(sources.peers.vetter.refounders if sources.peers.vetter else ()),
+        "missing_join": missing_join(config, topology),
         "example_secret": int(is_example_secret(config.cluster.secret)),
         "lua_missing": int(config.enable_scripts and not has_lua()),
         "secret_mistakes": "+".join(f"{option}/{kind}" for option, kind in secret_mistakes(config).items()),

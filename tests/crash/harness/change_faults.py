@@ -68,6 +68,8 @@ def path(trial: MembershipTrial) -> Iterator[Words]:
     for count in ("3", "5"):
         trial.join()
         trial.join()
+        if count == "3":
+            trial.restart_with_join()
         yield ("shard", "replicas", count)
     yield ("shard", "replicas", "3")
     yield ("node", "remove", "n1")

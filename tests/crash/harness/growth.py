@@ -3,6 +3,7 @@
     with MembershipTrial(directory, nodes=1) as trial:
         trial.join()                                # n2, with clients of its own
         trial.join()
+        trial.restart_with_join()
         trial.change("shard", "replicas", "3")      # see tests.crash.harness.change_faults for changes under faults
         trial.verify()
 
@@ -133,6 +134,26 @@ class MembershipTrial(Trial):
             client.start()
         self._start_application(node)
         return node
+
+    def restart_with_join(self) -> None:
+        """Restarts the first node with the option `join`, and forgets how that has disturbed the clients."""
+        self.record_event("n1 restarts with the option join")
+        self.cluster.restart_with_join()
+        self.wait_connected()
+        self.wait_for_messages()
+        for each in self.connections:
+            each.errors, each.reconnects = [], 0
+            if isinstance(each, Subscriber):
+                each.gaps.clear()
+
+    def wait_for_messages(self) -> None:
+        """Waits until all clients have made progress, and each subscriber has got a new message from every node."""
+        self.wait_for_progress(replies=2)
+        before = {each: dict(each.latest) for each in self.applications if isinstance(each, Subscriber)}
+        pairs = [(each, node.name) for each in before for node in self.cluster.nodes]
+        wait_until(
+            lambda: all(each.latest.get(name) != before[each].get(name) for each, name in pairs), "messages flow"
+        )
 
     def start_empty(self, node: NodeProcess) -> None:
         """Starts a node that has to join. It gets its proxy afterwards, because it registers the port it listens on."""
