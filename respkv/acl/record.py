@@ -18,6 +18,7 @@ Patterns and first arguments only allow, so dropping one never gives a user more
 from __future__ import annotations
 
 import re
+from collections.abc import Container
 from typing import Final
 
 from respkv.acl.catalog import catalog
@@ -52,12 +53,17 @@ def entries(content: bytes) -> list[tuple[bytes, bytes]]:
     return [(entry.split(b" ")[1].rstrip(), entry) for entry in found]
 
 
-def repaired(content: bytes) -> tuple[bytes, list[bytes]]:
-    """Returns the record with the repairs of the table above, and the names of the users that needed one."""
+def repaired(content: bytes, intact: Container[bytes] = ()) -> tuple[bytes, list[bytes]]:
+    """Returns the record with the repairs of the table above, and the names of the users that needed one.
+
+    The lines in `intact` are known to need none.
+    """
     parts, names = _USER_START.split(content, 1)[:1], []
     for name, entry in entries(content):
-        text = decoded(entry).removesuffix(b"\n")
-        line = b"" if hides_rules(name) else _repaired_line(text)
+        line = text = entry.removesuffix(b"\n")
+        if text not in intact:
+            text = decoded(text)
+            line = b"" if hides_rules(name) else _repaired_line(text)
         parts.append(entry if line == text else line + b"\n")
         if line != text:
             names.append(name)

@@ -16,7 +16,6 @@ from typing import Final
 
 import structlog
 
-from respkv.acl.record import repaired
 from respkv.acl.user import DEFAULT, User, default_user
 from respkv.acl.users import Users, UsersError
 from respkv.config import Config
@@ -204,7 +203,7 @@ class UsersInForce:
             self.admit_nobody(error.reason)
             return True
         log.info("users_changed", version=record.version, users=len(self._stored))
-        if names := repaired(record.content)[1]:
+        if names := self._stored.repaired:
             log.warning("users_repaired", version=record.version, users=_joined(names))
         self.is_unreadable, self._is_repaired = False, bool(names)
         self._enforce()

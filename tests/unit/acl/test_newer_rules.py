@@ -91,9 +91,12 @@ def test_a_misspelled_command_is_refused() -> None:
         described("+@all -flushal")
 
 
-def test_only_the_changed_users_of_a_record_are_parsed() -> None:
+def test_only_the_changed_users_of_a_record_are_repaired_and_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
+    examined: list[bytes] = []
+    monkeypatch.setattr("respkv.acl.record._repaired_line", lambda line: examined.append(line) or line)
     before = Users.from_text(b"user a on +get\nuser b on db=1\nuser c\nuser d\n", "users.acl", default_user())
     changed = before.with_rules(b"c", [b"+set"], every_channel=False).without([b"d"])
     after = Users.from_record(changed.to_record(), default_user(), before.values())
     assert after.lines() == changed.lines()
     assert [name for name in after if after[name] is before[name]] == [b"a", b"b", b"default"]
+    assert examined == [b"user c off resetchannels -@all +set"]
