@@ -6,15 +6,12 @@ of the RDB file, which Redis and Valkey ignore.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from mmap import ACCESS_READ, mmap
 from typing import IO, Final, NamedTuple
 
-from respkv.acl.catalog import catalog
-from respkv.acl.selector import Selector
-from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, default_user, is_about_credentials, merged
+from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, default_user, is_about_credentials
 from respkv.admin.client import Address, ClientError, ignoring_refusal
 from respkv.admin.transfer.files import aux_field
 from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
@@ -23,7 +20,6 @@ from respkv.text.printable import printable
 AUX_FIELD: Final = b"respkv-acl"
 _RESET: Final = (b"resetpass", b"resetkeys", b"resetchannels", b"clearselectors", b"-@all")
 """The ACL rules that clear a user before it is restored. Unlike `reset`, they do not add `sanitize-payload`."""
-_NAMES_BACKUP: Final = re.compile(rb"(^|[ (])\+backup\b")
 
 
 def fetch_users(address: Address) -> bytes:
@@ -129,7 +125,6 @@ def plan_users(sources: Sequence[Address], target: Address, *, replaces: bool, k
         except (InvalidRule, UnmatchedParenthesis) as error:
             rule = "a password rule" if is_about_credentials(error.rule) else f"the rule {listed([error.rule])}"
             raise ClientError(f"respkv does not accept {rule} of the user {listed([name])}; change it", "ERR") from None
-    users = {name: _without_gained_backup(name, rules) for name, rules in users.items()}
     existing = _users_at(target)
     differing = _differing(users, existing)
     protected = DEFAULT, _own_name(target)
@@ -142,25 +137,6 @@ def plan_users(sources: Sequence[Address], target: Address, *, replaces: bool, k
             "ERR",
         )
     return UserPlan({name: users[name] for name in users if name not in existing or name in replaced}, replaced, kept)
-
-
-def _without_gained_backup(name: bytes, rules: list[bytes]) -> list[bytes]:
-    """Denies BACKUP in each selector that denies PSYNC, unless it names BACKUP.
-
-    A category such as `+@all` would grant it, and with it the snapshot that the source has withheld.
-    """
-    rules = merged(rules)
-    own = [rule for rule in rules if not rule.startswith(b"(")]
-    others = [rule for rule in rules if rule.startswith(b"(")]
-
-    def gains(selector: Selector, text: bytes) -> bool:
-        has_backup, has_psync = (selector.commands & catalog().mask(each) for each in ("backup", "psync"))
-        return bool(has_backup) and not has_psync and not _NAMES_BACKUP.search(text)
-
-    root, *selectors = User(name).changed(rules).selectors
-    own += [b"-backup"] if gains(root, b" ".join(own)) else []
-    pairs = zip(selectors, others, strict=True)
-    return own + [rule[:-1] + b" -backup)" if gains(selector, rule) else rule for selector, rule in pairs]
 
 
 def other_users(address: Address) -> list[bytes]:
