@@ -144,6 +144,10 @@ class User:
 
     # -- permission checks
 
+    def has_password(self, password: str) -> bool:
+        """Whether the value `password` of `requirepass` is among the user's passwords."""
+        return _hash(b">" + password.encode("utf-8", "surrogateescape")) in self.passwords
+
     def accepts(self, password: bytes) -> bool:
         """Whether `password` authenticates this user. Hashes are compared in constant time."""
         if not self.enabled:

@@ -105,6 +105,13 @@ class Live:
 
         Raises KeyError(name) for an unknown name, and ConfigError for a fixed parameter or a rejected value.
         """
+        config, remembered = self.checked(pairs)
+        self.changed |= {field for field in self.last_set if getattr(config, field) != getattr(self.config, field)}
+        self._remembered |= remembered
+        self.adapt(config)
+
+    def checked(self, pairs: Mapping[str, str]) -> tuple[Config, dict[str, str]]:
+        """Returns the configuration and the compatibility parameters that `set` would install. Raises like `set`."""
         known = self.parameters()
         changes: dict[str, Any] = {}
         remembered: dict[str, str] = {}
@@ -123,9 +130,7 @@ class Live:
         config, self.last_set = dataclasses.replace(self.config, **changes), frozenset(changes)
         for check in self._guards:
             check(config)
-        self.changed |= {field for field in changes if getattr(config, field) != getattr(self.config, field)}
-        self._remembered |= remembered
-        self.adapt(config)
+        return config, remembered
 
     def adapt(self, config: Config) -> None:
         """Installs `config` and notifies the watchers, without the checks registered by `guard`.

@@ -99,9 +99,3 @@ def test_an_unsigned_request_reveals_nothing(cluster: TestCluster) -> None:
             client.call("CLUSTER", "JOIN", "request", "signature")
         with pytest.raises(ClientError, match="NOAUTH"):
             client.call("CLUSTER", "NODES")
-
-
-def test_a_node_without_credentials_cannot_open_a_protected_cluster(cluster: TestCluster) -> None:
-    node = cluster.add_node("open", cluster["n1"])
-    del node.options["REQUIREPASS"]
-    assert "would admit clients without a password" in refusal(cluster, node)

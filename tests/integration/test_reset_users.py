@@ -53,5 +53,6 @@ def test_config_get_shows_requirepass_only_while_it_is_valid(tmp_path: Path) -> 
         assert wire("CONFIG GET requirepass") == [b"requirepass", b"rotated"]
 
         # A tool that writes back what CONFIG GET has shown must not remove the password.
-        assert wire("ACL SETUSER default resetpass >third") == wire([b"CONFIG", b"SET", b"requirepass", b""]) == b"OK"
+        assert wire("ACL SETUSER default resetpass >third") == b"OK"
+        assert "ACL SETUSER default nopass" in str(wire([b"CONFIG", b"SET", b"requirepass", b""]))
         assert (accepts(port, "default other"), accepts(port, "third")) == (False, True)

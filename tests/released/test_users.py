@@ -1,8 +1,11 @@
-"""The users that 0.9.0 has stored unreadably are recovered, and the latest release reads them afterwards."""
+"""Users across releases: what 0.9.0 stored unreadably is recovered, and the latest release reads what is stored now."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
+
+import pytest
 
 from tests.released.version import CURRENT, RELEASES, Program, restart
 from tests.support.cluster import STABLE_LEADERS, running_cluster, wait_until
@@ -37,3 +40,28 @@ def test_the_users_are_recovered_and_survive_a_rollback(released: Program, tmp_p
         for node in nodes.nodes:
             with Wire(node.port) as wire:
                 assert [wire(f"AUTH {login}") == b"OK" for login in ("former leaked", "former fresh")] == [False, True]
+
+
+@pytest.mark.campaign
+def test_an_upgrade_stores_the_password_and_a_rollback_keeps_it(released: Program, tmp_path: Path) -> None:
+    def accepted() -> list[list[str]]:
+        return [[each for each in ("old", "new") if _logs_in(node.port, each)] for node in nodes.nodes]
+
+    with running_cluster(tmp_path, nodes=2, shards=1, start=False, REQUIREPASS="old") as nodes:
+        first, second = nodes.nodes
+        released.run(first)
+        CURRENT.run(second)
+        nodes.start()
+        wait_until(lambda: first.call("ACL", "SETUSER", "app"))  # this record omits `default`
+        assert accepted() == [["old"], ["old"]]
+        restart(nodes, first, CURRENT)
+        wait_until(lambda: re.search(r"users_changed.*version\W+2", first.log()), "the password is stored")
+        first.options["REQUIREPASS"] = second.options["REQUIREPASS"] = "new"
+        for node in nodes.nodes:  # the release applies the first node's edit to the stored password
+            restart(nodes, node, released)
+            assert accepted() == [["new"], ["new"]]
+
+
+def _logs_in(port: int, password: str) -> bool:
+    with Wire(port) as wire:
+        return bool(wire(f"AUTH default {password}") == b"OK")

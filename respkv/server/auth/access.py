@@ -30,8 +30,7 @@ class Access(UsersInForce):
     """The ACL users of this node, and the log of denied requests.
 
     Args:
-        config: the live configuration; changes to `acl-pubsub-default`, `acllog-max-len` and `requirepass` take effect
-            immediately.
+        config: the live configuration; changes to `acl-pubsub-default` and `acllog-max-len` take effect immediately.
         clients: the connections, by id.
         subscriptions_of: returns the subscriptions of a client.
         line_of: returns the CLIENT LIST line of a client that is executing the given command.

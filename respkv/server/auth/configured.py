@@ -47,11 +47,15 @@ class ConfiguredUsers:
         """Whether new users may use all channels until a rule says otherwise."""
         return self._live.config.acl_pubsub_default == "allchannels"
 
+    @property
+    def password(self) -> str:
+        return self._live.config.requirepass
+
     def note_requirepass(self) -> None:
         """Takes the current `requirepass` as the configured one. After CONFIG SET alone, it is not."""
         self.parts = {part: value for part, value in self.parts.items() if part != REQUIREPASS}
-        if password := self._live.config.requirepass:
-            self.parts[REQUIREPASS] = password.encode("utf-8", "surrogateescape")
+        if self.password:
+            self.parts[REQUIREPASS] = self.password.encode("utf-8", "surrogateescape")
 
     def read_file(self, path: Path) -> None:
         """Reads the users from the ACL file. Raises UsersError if it is unreadable or invalid."""
@@ -72,9 +76,8 @@ class ConfiguredUsers:
         for name, permissions in permissions_as_written(text).items():
             self.parts[CREDENTIALS + name] = users[name].describe_credentials()
             self.parts[PERMISSIONS + name] = permissions
-        password = self._live.config.requirepass
-        if password and DEFAULT in users and users[DEFAULT].open:  # as ACL SAVE writes it before a password is set
-            users = users.with_user(users[DEFAULT].with_password(password))
+        if self.password and DEFAULT in users and users[DEFAULT].open:  # as ACL SAVE writes it before a password is set
+            users = users.with_user(users[DEFAULT].with_password(self.password))
         self.users = users
 
     def overridden(self, in_force: Users) -> dict[str, list[bytes]]:

@@ -48,12 +48,12 @@ class Edits:
         """Adds the edits that the running node has found by reading its ACL file again."""
         self.pending, self._has_reread = self.pending | parts, True
 
-    def applied(self, stored: Users, record: SystemRecord, local_default: User, password: str) -> Users:
+    def applied(self, stored: Users, record: SystemRecord, implied_default: User) -> Users:
         """Returns `stored`, the users of `record`, with the edits; the same object if they change nothing.
 
-        `password` is the value of `requirepass`, and `local_default` the `default` user that it defines.
+        `implied_default` is the `default` of a node that has no line for it. It has this node's `requirepass` already.
         """
-        users, edits = dict(stored), self._not_skipped(record)
+        users, edits, password = dict(stored), self._not_skipped(record), self._configured.password
         names = {part.partition(b":")[2] for part in edits - {REQUIREPASS}}
         # Without a record, the users are those that the start has read, which have its edits already.
         for name in names if record.version or self._has_reread else ():
@@ -61,14 +61,13 @@ class Edits:
                 self._update(users, name, edits)
             elif name != DEFAULT:
                 users.pop(name, None)
-            elif (default := users[DEFAULT]) is not local_default and (password or default.passwords):
+            elif (default := users[DEFAULT]) is not implied_default and (password or default.passwords):
                 # A missing line revokes the passwords, but must not open the cluster.
                 users[DEFAULT] = default_user(password) if password else default.changed([b"resetpass"])
-        if password and (default := users[DEFAULT]) is not local_default:
+        if password and (default := users[DEFAULT]) is not implied_default:
             is_edited = REQUIREPASS in edits and CREDENTIALS + DEFAULT not in edits
             # A password that is already valid was added for a rotation, during which the old one must stay valid.
-            is_valid = set(local_default.passwords) <= set(default.passwords)
-            if (is_edited and not is_valid) or (self.since is None and default.open):
+            if (is_edited and not default.has_password(password)) or (self.since is None and default.open):
                 users[DEFAULT] = default.with_password(password)
         return stored if users == dict(stored) else Users(users)
 

@@ -1,9 +1,11 @@
 """The users that a node enforces, and where they come from.
 
-Users come from the configuration (`requirepass`, `user`, `aclfile`) until an ACL command changes one. From then on they
-come from the user record (`respkv.server.auth.users`), which each node adopts as soon as it receives it. The record
-includes `default` only after an ACL command has changed that user; until then each node's own configuration defines it.
-Later edits of the configuration are applied to the record (`respkv.server.auth.edits`).
+Users come from the configuration (`requirepass`, `user`, `aclfile`) until the cluster stores them in the user record
+(`respkv.server.auth.users`), which each node adopts as soon as it receives it. Later edits of the configuration are
+applied to the record (`respkv.server.auth.edits`).
+
+`default` is stored once a command changes it, or all members have started with the same password. Waiting for the last
+member lets a rolling restart introduce a password.
 
 A node authenticates no clients while it does not know whether a record exists (`known`), or cannot read it.
 """
@@ -31,6 +33,7 @@ from respkv.text.address import is_loopback
 log = structlog.get_logger()
 
 _NOBODY: Final = Users({DEFAULT: User(DEFAULT)})
+_DELETED_REMEDY: Final = "this removes no password: set requirepass again, or run `ACL SETUSER default nopass`"
 _UNREADABLE_REMEDY: Final = (
     "if other nodes run a later release, upgrade this one; otherwise run `respkv reset-users DIR`"
 )
@@ -41,32 +44,31 @@ class UsersInForce:
 
     Attributes:
         users: those in force. While the record is unreadable, that is only a disabled `default`.
+        is_default_agreed: whether all members have started with this node's `default`, and it needs a login.
     """
 
     def __init__(self, config: Live) -> None:
         self.known = True
-        self.is_unreadable = False
+        self.is_unreadable = self.is_default_agreed = self._has_lost_password = False
         self.record: SystemRecord = NONE
         self._live = config
-        self._password = config.config.requirepass
-        self._local_default = default_user(self._password)
         self.configured = ConfiguredUsers(config)
         self._edits = Edits(self.configured)
-        self._stored = Users({DEFAULT: self._local_default, **self.configured.users})  # without the edits
-        self._is_repaired = False  # whether `_stored` differs from the record because that needed a repair
+        self._implied_default = default_user(self.configured.password)  # the only user that a record may omit
+        self._stored = Users({DEFAULT: self._implied_default, **self.configured.users})  # without the edits
+        self._initial_default = self._stored[DEFAULT]
         self._overridden: dict[str, list[bytes]] = {}
         self.users = self._stored
-        config.watch(self._configure)
 
     # -- users from the configuration
 
     def read_file(self, path: Path) -> Users:
-        """Returns the users that ACL LOAD installs. Raises UsersError if the file is unreadable or invalid."""
+        """Reads the ACL file again, and returns its users. Raises UsersError if it is unreadable or invalid."""
         before = self.configured.parts
         self.configured.read_file(path)
         self._edits.add(differing(before, self.configured.parts))
         self._enforce()
-        return Users({DEFAULT: self._local_default, **self.configured.users})
+        return self.configured.users
 
     def note_saved(self, text: bytes) -> frozenset[bytes]:
         """Notes that ACL SAVE has written `text`, which is no edit. Returns the parts that the file had or has."""
@@ -86,91 +88,67 @@ class UsersInForce:
             self._edits.since = self.record.version
 
     @property
-    def is_default_replicated(self) -> bool:
-        """Whether only a change of the user record can change `default`."""
-        default = self.users[DEFAULT]
-        return default is not self._local_default and (self.record.version > 0 or default is not self._stored[DEFAULT])
+    def is_default_stored(self) -> bool:
+        return self._stored[DEFAULT] is not self._initial_default
 
     @property
     def requirepass(self) -> str:
         """The value of `requirepass` if it is a password of `default`, otherwise ""."""
-        return self._password if set(self._local_default.passwords) <= set(self.users[DEFAULT].passwords) else ""
+        return self.configured.password if self.users[DEFAULT].has_password(self.configured.password) else ""
 
     def users_to_reset(self) -> Users:
-        """Returns the users that `respkv reset-users` installs. Raises UsersError.
-
-        A password from `requirepass` is replicated, because other nodes may have an older one or none.
-        """
+        """Returns the users that `respkv reset-users` installs. Raises UsersError."""
         config = self._live.config
-        if config.aclfile is not None:
-            self.read_file(config.aclfile)
-        users = self.configured.users
-        if self._password:
-            return Users({DEFAULT: default_user(self._password), **users})
-        if users:
-            return users
-        if not is_local(config):
+        users = self.configured.users if config.aclfile is None else self.read_file(config.aclfile)
+        if not (config.requirepass or users or is_local(config)):
             raise UsersError(
                 "this node's configuration defines no users, and `default` would have no password: set requirepass or "
                 "user, restart this node, and try again"
             )
-        return Users({DEFAULT: self._local_default})
+        return Users({DEFAULT: default_user(config.requirepass), **users}) if config.requirepass or not users else users
 
     def overridden(self) -> dict[str, list[bytes]]:
         """Returns the options that this node's first start found overridden and that still are, with their users."""
         return self._overridden
 
-    def _configure(self, config: Config) -> None:
-        """Applies a changed `requirepass` to the `default` user, if nothing else defines that user."""
-        if config.requirepass == self._password:
-            return
-        is_own = self._stored[DEFAULT] is self._local_default
-        self._password, self._local_default = config.requirepass, default_user(config.requirepass)
-        if is_own:
-            self._stored = self._stored.with_user(self._local_default)
-            self._enforce()
-
-    def set_local_password(self, password: str) -> None:
-        """Sets the password of a `default` user that comes from `user` or `aclfile`, and is not replicated."""
-        if (default := self._stored[DEFAULT]) is not self._local_default:
-            self._stored = self._stored.with_user(default.with_password(password))
-            self._enforce()
-
-    def _fallback_default(self) -> User:
-        """Returns the `default` user for a record that omits it.
-
-        Without `requirepass`, a configured `default` that restricts clients is preferred to an open one.
-        """
-        user = self.configured.users.get(DEFAULT)
-        if user is None or self._password or (user.enabled and user.open and user.everything):
-            return self._local_default
-        return user
-
     # -- edits of the configuration
 
     @property
     def edit_state(self) -> State:
-        """While an option is overridden, the next start counts as a first one, and so reports that again."""
-        return State(self.configured.parts, self._edits.pending, None if self._overridden else self._edits.since)
+        """The next start counts as a first one while an option is overridden, so that it reports that again, and after
+        CONFIG SET has cleared `requirepass`, so that the configured password returns as in Redis.
+        """
+        parts = self.configured.parts
+        is_cleared = REQUIREPASS in parts and not self.configured.password
+        return State(parts, self._edits.pending, None if self._overridden or is_cleared else self._edits.since)
 
     def begin_edits(self, state: State) -> None:
         """Enforces the edits that this start has found."""
         self._edits.pending, self._edits.since = state.pending, state.since
+        self._has_lost_password = REQUIREPASS in state.pending and self._initial_default.open
+        if self._has_lost_password:  # the other members may have a password that the cluster has yet to store
+            log.warning("requirepass_deleted", remedy=_DELETED_REMEDY)
+            self._implied_default = self._initial_default = self._initial_default.changed([b"resetpass"])
+            self._stored = self._stored.with_user(self._initial_default)
         self._enforce()
 
     @property
     def has_edits(self) -> bool:
-        """Whether this node has edits or a repair to commit, or has yet to compare its first configuration."""
-        return bool(self._edits.pending) or self._edits.since is None or self._is_repaired
+        """Whether this node has something to commit, or has yet to compare its first configuration."""
+        if self._has_lost_password and not self.is_default_stored:
+            return False  # the edit stays pending, so that the next start finds it again
+        return bool(self._edits.pending) or self._edits.since is None or self._is_record_incomplete
+
+    @property
+    def _is_record_incomplete(self) -> bool:
+        return bool(self._stored.repaired) or (self.is_default_agreed and not self.is_default_stored)
 
     @property
     def differs_from_record(self) -> bool:
         """Whether a new record is needed even if no command changes the users in force."""
-        if self._is_repaired or self.users is not self._stored:
+        if self._is_record_incomplete or self.users is not self._stored:
             return True
-        return self.record.version > 0 and bool(
-            self._edits.unrecorded(self.record, has_default=self.is_default_replicated)
-        )
+        return self.record.version > 0 and bool(self._edits.unrecorded(self.record, has_default=self.is_default_stored))
 
     def end_edits(self, committed: frozenset[bytes]) -> None:
         """Notes that the record has the edits `committed`, or does not need them."""
@@ -196,16 +174,16 @@ class UsersInForce:
         """
         if record <= self.record:
             return False
-        self.record, known = record, self._stored.without_user(self._local_default).values()
+        self.record, known = record, self._stored.without_user(self._initial_default).values()
         try:
-            self._stored = Users.from_record(record.content, self._fallback_default(), known)
+            self._stored = Users.from_record(record.content, self._initial_default, known)
         except UsersError as error:
             self.admit_nobody(error.reason)
             return True
         log.info("users_changed", version=record.version, users=len(self._stored))
-        if names := self._stored.repaired:
-            log.warning("users_repaired", version=record.version, users=_joined(names))
-        self.is_unreadable, self._is_repaired = False, bool(names)
+        if self._stored.repaired:
+            log.warning("users_repaired", version=record.version, users=_joined(self._stored.repaired))
+        self.is_unreadable = False
         self._enforce()
         return True
 
@@ -220,11 +198,12 @@ class UsersInForce:
         return self._with_edits(Users.salvaged(self.record.content))
 
     def record_of(self, users: Users, saved: frozenset[bytes] = frozenset()) -> bytes:
-        """Serializes `users` for the replicated record, omitting `default` if no ACL command has changed it.
+        """Serializes `users` for the user record.
 
         `saved` comes from `note_saved`. Raises RespError unless the users read back unchanged.
         """
-        users = users.without_user(self._local_default)
+        if not self.is_default_agreed:
+            users = users.without_user(self._implied_default)
         comments = self._edits.comments(self.record, saved, has_default=DEFAULT in users)
         return comments + users.to_record(self._stored if self.record.version else None)
 
@@ -235,7 +214,7 @@ class UsersInForce:
             self._enforce()
 
     def _with_edits(self, users: Users) -> Users:
-        return self._edits.applied(users, self.record, self._local_default, self._password)
+        return self._edits.applied(users, self.record, self._implied_default)
 
     def _enforce(self) -> None:
         """Derives the users in force."""

@@ -34,7 +34,7 @@ _OUTPUT_BYTES_MAX: Final = 1 << 20  # decoding a larger message would stall the 
 class RelayRequest(Message, tag=71):
     """One command of the origin's client `client`, which is connected from `host` and `port`.
 
-    `has_password` says whether the origin requires one of `user`. With `requirepass`, nodes can differ in that.
+    `has_password` says whether the origin requires one of `user`. Nodes differ in that while a password is introduced.
     """
 
     client: Count

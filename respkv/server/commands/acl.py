@@ -214,7 +214,10 @@ def _file(live: Live) -> Path:
 
 @_acl_admin("ACL|LOAD", arity=2, summary="Replace the users with those in the ACL file", complexity="O(N) for N users")
 def acl_load(call: Call, live: Live, access: Access, shared_users: SharedUsers) -> Later:
-    """Replaces all users from the ACL file. As in Redis, clients of all previous users except `default` are closed."""
+    """Replaces all users from the ACL file. As in Redis, clients of all previous users except `default` are closed.
+
+    A file without `default` leaves that user unchanged, because this node's `requirepass` may be outdated or missing.
+    """
     try:
         loaded = access.read_file(_file(live))
     except UsersError as error:
@@ -226,7 +229,7 @@ def acl_load(call: Call, live: Live, access: Access, shared_users: SharedUsers) 
             access.disconnect_users(name for name in before if name != DEFAULT)
         answer(reply)
 
-    shared_users.change(lambda _users: (loaded, OK), loaded_everywhere)
+    shared_users.change(lambda users: (Users({DEFAULT: users[DEFAULT], **loaded}), OK), loaded_everywhere)
     return LATER
 
 

@@ -48,7 +48,7 @@ def cluster_join(
     request = _parse(data, config, maps.current)
     if weakness(secret) and request.node.id not in maps.current.node_ids:  # a member may have lost its disk
         raise errors.generic(f"a cluster secret that {GUESSABLE} adds no node; rotate the secret first")
-    if request.lacks_credentials and not access.open and not access.is_default_replicated:
+    if request.lacks_credentials and not access.open and not access.is_default_stored:
         raise errors.generic(
             "the new node would admit clients without a password; give it the cluster's requirepass, user or aclfile"
         )

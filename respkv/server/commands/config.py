@@ -2,11 +2,12 @@
 
 A change lasts until the node stops, unless CONFIG REWRITE saves it. Redis parameters that respkv does not implement are
 shown by CONFIG GET, and accepted by CONFIG SET unless the value promises behavior that respkv lacks; see
-`respkv.config.redis`. Once the `default` user is replicated, setting `requirepass` changes its password on all nodes.
+`respkv.config.redis`. Setting `requirepass` is an ACL change: it replaces the passwords of `default` on all nodes.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 import structlog
@@ -87,27 +88,30 @@ def config_set(call: Call, live: Live, access: Access, shared_users: SharedUsers
         if not known[name].accepts(_text(value)):
             raise _failed(option, "can't set immutable config")
         pairs[name] = _text(value)
-    password_before = access.requirepass
-    try:
-        live.set(pairs)
-    except ConfigError as error:
-        raise _failed(error.option.encode(), error.reason) from None
-    password = pairs.get("requirepass")
-    # Setting the empty value that CONFIG GET shows must not remove a password that was set with ACL.
-    if password is not None and (password or password_before):
-        if access.is_default_replicated:  # the next ACL change would undo a change to a local copy
-            return _replicate_password(call, shared_users, password)
-        access.set_local_password(password)
-    _audited(call)(OK)
-    return OK
+    if error := _error_of(live.checked if "requirepass" in pairs else live.set, pairs):
+        raise error
+    if (password := pairs.get("requirepass")) is None:
+        _audited(call)(OK)
+        return OK
 
-
-def _replicate_password(call: Call, shared_users: SharedUsers, password: str) -> Later:
     def transform(users: Users) -> tuple[Users, Reply]:
+        # A tool that writes back the empty value that CONFIG GET has shown must not open the cluster.
+        if not password and not access.requirepass and not users[DEFAULT].open:
+            raise _failed(b"requirepass", "it is empty already; to open the cluster, run ACL SETUSER default nopass")
         return users.with_user(users[DEFAULT].with_password(password)), OK
 
-    shared_users.change(transform, _audited(call, call.later_exclusive()))
+    # The password is stored first, because other options may be unsafe without it, as `protected-mode no` is.
+    answer = _audited(call, call.later_exclusive())
+    shared_users.change(transform, lambda reply: answer((_error_of(live.set, pairs) or OK) if reply is OK else reply))
     return LATER
+
+
+def _error_of(action: Callable[[dict[str, str]], object], pairs: dict[str, str]) -> RespError | None:
+    try:
+        action(pairs)
+    except ConfigError as error:
+        return _failed(error.option.encode(), error.reason)
+    return None
 
 
 def _audited(call: Call, answer: Answer = lambda _reply: None) -> Answer:

@@ -20,8 +20,10 @@ DENIED = "DENIED this node cannot read the stored users"
 
 
 def store(sim: Sim, content: bytes) -> None:
-    """Commits the first user record, as a node of another release would."""
-    sim.act("a", lambda: sim.handle("a").submit(system_op(USERS, 0, SystemRecord(1, content)), lambda _: None))
+    """Commits a user record, as a node of another release would."""
+    version = sim["a"].server.access.record.version
+    operation = system_op(USERS, version, SystemRecord(version + 1, content))
+    sim.act("a", lambda: sim.handle("a").submit(operation, lambda _: None))
     sim.run(1)
 
 

@@ -306,18 +306,17 @@ async def test_a_change_in_flight_at_shutdown_gets_a_timeout_error(tmp_path: Pat
 
 
 @on_virtual_time
-async def test_requirepass_applies_until_acl_changes_the_default_user(tmp_path: Path) -> None:
-    node = Node(tmp_path, Shard())
+async def test_requirepass_applies_until_a_record_has_the_default_user(tmp_path: Path) -> None:
+    node = Node(tmp_path, Shard(), requirepass="own")
     access = node.access
     access.mark_known()
     assert node.add_user(b"bob") is not None
     await run_loop()
     assert b"user default" not in access.record.content
-    access._live.set({"requirepass": "own"})
     assert access.users[b"default"].accepts(b"own")
     assert not access.users[b"default"].accepts(b"")
-    node.receive("n2", [USERS_RECORD, 0, 9, b"user default on nopass ~* &* +@all\n"])
-    assert access.users[b"default"].accepts(b"")
+    node.receive("n2", [USERS_RECORD, 0, 9, b"user default on >stored ~* &* +@all\n"])
+    assert not access.users[b"default"].accepts(b"own")
 
 
 @pytest.mark.parametrize(
