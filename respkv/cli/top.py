@@ -119,7 +119,7 @@ def _command_deltas(now: dict[str, Any], before: dict[str, Any]) -> dict[str, di
         for name, each in node["by_command"].items():
             last, total = earlier.get(name, _NO_CALLS), found.setdefault(name, dict(_NO_CALLS))
             total["calls"] += max(0, each["calls"] - last["calls"])
-            total["us"] += max(0, each["us"] - last["us"])  # a 0.9.0 leader has the time of other nodes' calls
+            total["us"] += max(0, each["us"] - last["us"])
             total["p99_us"] = max(total["p99_us"], each["p99_us"])
     return found
 

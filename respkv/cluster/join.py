@@ -29,7 +29,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
         election_timeout_ms: must be the same on all nodes.
         tls_cluster: the node's option `tls-cluster`.
         lacks_credentials: the node's configuration has no `requirepass`, `user` or `aclfile`.
-        protocol: the node's protocol revision. 0.9.0 sends none.
+        protocol: the node's protocol revision. Releases before 0.10.0 send none, and the default refuses them.
     """
 
     node: Node

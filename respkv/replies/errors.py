@@ -34,7 +34,7 @@ def quoted(text: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> str:
 class KnownError(StrEnum):
     """An `ERR` reply that code recognizes by its text, usually in a tool. `{}` stands for any text.
 
-    Nodes of 0.9.0 send these texts and its tools match them, so they must stay. As in Redis, `index_exists` and
+    The previous release's nodes and tools use these texts too, so they must stay. As in Redis, `index_exists` and
     the `no_such_index` of a drop have no error code, because clients compare them as a whole.
     """
 

@@ -9,7 +9,7 @@ from tests.released.checks import assert_holds, change
 from tests.released.version import CURRENT, RELEASES, cluster, restart
 from tests.support.cluster import NodeProcess, wait_until
 
-REFUSAL = "node {} runs a release before 0.9.0: upgrade all nodes to 0.9.0 first, or stop all nodes"
+REFUSAL = "node {} runs a release before 0.10.0: upgrade all nodes to 0.10.0 first, or stop all nodes"
 
 
 def members(node: NodeProcess) -> list[str]:
@@ -17,7 +17,7 @@ def members(node: NodeProcess) -> list[str]:
 
 
 def test_a_link_and_a_join_request_are_refused_and_the_cluster_keeps_serving(tmp_path: Path) -> None:
-    version = RELEASES["0.8.0"]
+    version = RELEASES["0.9.0"]
     earlier = version.program(tmp_path / "program")
     with cluster(version.unpack("cluster", tmp_path), start=False) as nodes:
         first, second, old = nodes.nodes
@@ -32,9 +32,8 @@ def test_a_link_and_a_join_request_are_refused_and_the_cluster_keeps_serving(tmp
         joining = nodes.add_node("n4")
         earlier.run(joining)
         joining.start()
-        wait_until(lambda: "join_revoked" in first.log(), "the join is undone")
-        assert REFUSAL.format("n4") in first.log()
-        wait_until(lambda: members(first) == ["n1", "n2", "n3"], "n4 is removed")
+        wait_until(lambda: REFUSAL.format("n4") in joining.log(), "the join is refused")
+        assert members(first) == ["n1", "n2", "n3"]
         joining.kill()
         nodes.nodes.remove(joining)
 

@@ -4,7 +4,7 @@ Its argument is a temporary directory, which it removes. Its standard input is a
 `ChildRequest` from it, writes the RDB file to it, and exits as soon as the node's end is closed. The file is complete
 only if the exit status is 0. The last line of its standard error is the reason for a failure, or else a warning.
 
-Do not rename this module: a node of 0.9.0 that still runs after the package was upgraded starts it by name.
+Do not rename this module: a node that still runs after the package was upgraded starts it by name.
 """
 
 from __future__ import annotations

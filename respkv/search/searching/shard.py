@@ -40,7 +40,7 @@ class Hit(msgspec.Struct, array_like=True, gc=False):
         distance: from the vector of a KNN query, and 0 for any other query.
         fields: a MessagePack map, which stays encoded unless the hit is on the page.
         size_bytes: what the hit counts toward the limit on the size of a result.
-        nulls: the position and name of each field that is a JSON null. 0.9.0 cannot decode one in `fields`.
+        nulls: the position and name of each field that is a JSON null. `fields` omits these.
     """
 
     key: bytes
