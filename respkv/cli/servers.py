@@ -1,7 +1,6 @@
 """Turns a tool's `--url` and TLS flags into the server to connect to. Any function may raise ConfigError.
 
-A *complete URL* includes the password and the TLS options. `respkv.cli.connection` declares the flags; this module does
-not import the argument parser, so that the shell can start without it.
+A *complete URL* includes the password and the TLS options. `respkv.cli.connection` declares the flags.
 """
 
 from __future__ import annotations
