@@ -207,7 +207,10 @@ class Reads:
         except ReadTooSlow:
             self._budget.note_slow_read(args, caller.on_cost)
             return False
-        except Exception:  # noqa: BLE001 - `add` executes the command again and handles the failure
+        except (ReadNeedsLog, RespError, Damaged, OSError):  # `add` executes the command again and handles these
+            return False
+        except Exception:  # a bug, which `add` may not share
+            log.exception("command_failed", command=args[0].decode(errors="replace"))
             return False
         if reply is NO_SHORTCUT:
             return False
