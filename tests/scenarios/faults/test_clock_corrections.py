@@ -166,6 +166,18 @@ def test_a_brief_jump_makes_no_pending_entry_idle_and_no_unix_time_early(jump_s,
         assert client("TTL key") >= 598
 
 
+def test_a_new_leader_expires_nothing_while_a_second_backward_jump_is_pending():
+    with Sim(tunables=TUNABLES) as sim:
+        sim.call("a", "SET key v EX 600")
+        step_clocks(sim, -HOUR_S)
+        sim.run(PENDING_S + 1)
+        step_clocks(sim, -HOUR_S)
+        sim.run(1.2)  # until the time record is renewed
+        sim.transfer(0, "b")
+        sim.run(0.5)
+        assert sim.call("b", "TTL key") > 590
+
+
 def test_a_key_that_a_pending_jump_would_expire_has_a_ttl():
     with Sim(1, tunables=TUNABLES) as sim:
         sim.call("a", "SET key v EX 3600")

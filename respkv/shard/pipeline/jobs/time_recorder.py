@@ -37,8 +37,7 @@ class TimeRecorder:
             return
         self._checked_at = now
         version, content = self._stored
-        jump = machine.settings.pending_jump()  # a restart would accept it at once
-        current = TimeRecord(machine.time.now_ms(), machine.unix_ms() if jump is None else min(jump))
+        current = TimeRecord(machine.time.now_ms(), machine.recorded_unix_ms())
         if TimeRecord.from_bytes(content).is_outdated_by(current):
             self._is_in_flight = True
             record = SystemRecord(version + 1, current.to_bytes())
