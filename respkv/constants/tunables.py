@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 TUNABLES_VARIABLE: Final = "RESPKVTEST_TUNABLES"
+_SHARE_BYTES_MIN: Final = 384 << 20  # so that ordinary values still fit on a small node with many replicas
 POP_STOP_S: Final = 15.0
 """How long a stopping node waits beyond `node_stop_s` for pops in flight."""
 STOP_GRACE_S: Final = 30.0
@@ -280,18 +281,20 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         if not 64 << 10 <= self.reply_bytes_max <= 513 << 20:
             raise ValueError("reply_bytes_max must be between 64 KiB and 513 MiB")
 
-    def within(self, memory_bytes: int) -> Tunables:
-        """Returns these tunables with the limits that a node with `memory_bytes` can afford.
+    def within(self, memory_bytes: int, replicas: int = 1) -> Tunables:
+        """Returns these tunables with the limits that a node with `memory_bytes` and `replicas` can afford.
 
         Committing an entry takes a little over three times its size, and its last command may add half of the limit.
+        All replicas may do that at once.
         """
-        quarter_bytes = memory_bytes // 4
+        share_bytes = max(memory_bytes // max(replicas, 1), min(memory_bytes, _SHARE_BYTES_MIN))
+        quarter_bytes = share_bytes // 4
         return msgspec.structs.replace(
             self,
-            entry_written_bytes_max=min(self.entry_written_bytes_max, ceil(memory_bytes / 6)),
+            entry_written_bytes_max=min(self.entry_written_bytes_max, ceil(share_bytes / 6)),
             batch_rewritten_bytes_max=min(self.batch_rewritten_bytes_max, quarter_bytes),
             lua_memory_bytes=min(self.lua_memory_bytes, quarter_bytes),
-            cursors_bytes_max=min(self.cursors_bytes_max, quarter_bytes),
+            cursors_bytes_max=min(self.cursors_bytes_max, memory_bytes // 4),
         )
 
     @classmethod

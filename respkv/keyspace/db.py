@@ -116,7 +116,6 @@ class Db(StringOps, CollectionOps):
         if value is None:
             record = self.lookup(source)
             assert record is not None
-            require_room(len(record.value), self.batch, self.tunables)
             self.set_record(target, record)
         else:
             if isinstance(value, DocumentValue):

@@ -33,7 +33,9 @@ from respkv.text.address import is_loopback
 log = structlog.get_logger()
 
 _NOBODY: Final = Users({DEFAULT: User(DEFAULT)})
-_DELETED_REMEDY: Final = "this removes no password: set requirepass again, or run `ACL SETUSER default nopass`"
+_DELETED_REMEDY: Final = (
+    "this removes no password: unless you have run `ACL SETUSER default nopass`, set requirepass again and restart"
+)
 _UNREADABLE_REMEDY: Final = (
     "if other nodes run a later release, upgrade this one; otherwise run `respkv reset-users DIR`"
 )

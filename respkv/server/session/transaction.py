@@ -25,7 +25,7 @@ class Transaction:
     """
 
     def __init__(self, database: int, written_bytes_max: int) -> None:
-        self._bytes_max = min(BYTES_MAX, written_bytes_max)  # or EXEC would apply only its first commands
+        self._bytes_max = min(BYTES_MAX, written_bytes_max * 3 // 4)  # or EXEC could apply only its first commands
         self.database = database
         self.requests: list[Request] = []
         self.count = 0

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice, repeat
 from typing import TypeVar
 
+from respkv.keyspace.changes import ample_bytes
 from respkv.keyspace.db import Db
 from respkv.scripting import Ended
 from respkv.shard.protocol.transaction import Transaction, aborted_at, exec_args
@@ -48,7 +49,9 @@ class UnitRunner:
         delegate: Callable[[list[bytes]], T | None] = lambda _command: None,
         await_others: Callable[[], None] = lambda: None,
     ) -> list[T]:
-        """Returns a result for each command of `transaction` that has run. After `slow_run_s`, no further unit does.
+        """Returns a result for each command of `transaction` that has run.
+
+        No further unit runs after `slow_run_s`, or once the entry is large.
 
         Args:
             commands: yields those commands.
@@ -58,7 +61,7 @@ class UnitRunner:
             await_others: is called between units, and may wait for other shards, so that their time counts too.
         """
         db, remaining, results = self._db, iter(commands), list[T]()
-        until = self._worked_until() + db.tunables.slow_run_s
+        until, ample = self._worked_until() + db.tunables.slow_run_s, ample_bytes(db.tunables)
         if db.observer is not None:  # each command has its own NOLOOP mark, which a blocked client's must not inherit
             db.observer.writer = b""
         self._serve_blocked()  # the coordinator asks for that with an empty pipeline
@@ -67,7 +70,7 @@ class UnitRunner:
             if may_stop:
                 await_others()
             began_at = self._worked_until()
-            if may_stop and began_at > until:
+            if may_stop and (began_at > until or (db.batch is not None and db.batch.put_bytes >= ample)):
                 break
             unit: Iterable[list[bytes]] = [next(remaining)] if size == 1 else islice(remaining, size)
             if isinstance(unit, list) and (delegated := delegate(unit[0])) is not None:
