@@ -137,7 +137,7 @@ def _read(file: Path) -> bytes:
 
 
 def _read_stdin() -> bytes:
-    if data := sys.stdin.buffer.read():
+    if (data := sys.stdin.buffer.read()).strip():
         return data
     raise ConfigError(STDIN, "standard input is empty; write the configuration to it")
 

@@ -221,6 +221,7 @@ def test_a_dash_reads_standard_input(words: str, text: bytes, monkeypatch: pytes
     file = Path(flags.pop("config")) if "config" in flags else None
     config = load(file, {}, flags)
     assert (config.port, config.requirepass, config.file) == (7005, "secret", file)
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"\n")))
     with pytest.raises(ConfigError, match="standard input is empty"):
         load(file, {}, flags)
 
