@@ -22,14 +22,17 @@ RIGHTS: Final = (
 )
 """The ACL rules that an import needs at the source to replicate its writes. The manual lists the same rules."""
 START_AGAIN: Final = "start again with an empty target, without keys or functions"
+RESOLVE_CONFLICT: Final = (
+    "it is unchanged there; rename it on one side and start again, or start again with --replace to overwrite it"
+)
 _UNUSABLE: Final = frozenset(("fail", "noaddr", "handshake"))
 
 
 class CannotContinue(ClientError):
-    """The target has missed writes of the source. The message ends with the remedy, and its `alternative` if any."""
+    """The target has missed writes of the source. The message ends with the `remedy`."""
 
-    def __init__(self, problem: str, code: str = "", alternative: str = "") -> None:
-        super().__init__(f"{problem}; {START_AGAIN}{alternative}", code)
+    def __init__(self, problem: str, code: str = "", remedy: str = START_AGAIN) -> None:
+        super().__init__(f"{problem}; {remedy}", code)
 
 
 class Redirect(NamedTuple):

@@ -39,7 +39,7 @@ from respkv.admin.transfer.live.protocol import interpreting
 from respkv.admin.transfer.live.replication import Replication, Write
 from respkv.admin.transfer.live.skipping import Skipping, is_unsupported
 from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databases, without_filter_creation
-from respkv.admin.transfer.source import CannotContinue, KeyState, Redirect, read_keys, unknown_master
+from respkv.admin.transfer.source import START_AGAIN, CannotContinue, KeyState, Redirect, read_keys, unknown_master
 from respkv.admin.transfer.target.connection import Target, TargetUnavailable, has_database
 from respkv.admin.transfer.target.indexes import changes_indexes
 from respkv.admin.transfer.target.pieces import restoring
@@ -57,6 +57,7 @@ _REDIRECTS_MAX: Final = 5
 _RETRY_S: Final = 1.0
 _FLUSHING: Final = (b"FLUSHALL", b"FLUSHDB")
 _SCRIPTS: Final = frozenset((b"EVAL", b"EVALSHA"))  # Redis before 7.0 may replicate these instead of their writes
+_SKIP_UNSUPPORTED: Final = f"{START_AGAIN}, and with --skip-unsupported"
 
 
 @dataclass(eq=False)
@@ -369,7 +370,7 @@ class Following:
         if changes_indexes(write.command):
             if unsupported := self._imported_definitions.replay_search(self._target, write.command):
                 if not self._skipping:
-                    raise CannotContinue(f"cannot import {unsupported}", alternative=", and with --skip-unsupported")
+                    raise CannotContinue(f"cannot import {unsupported}", remedy=_SKIP_UNSUPPORTED)
                 self._warn(f"skipping {unsupported}")
             return
         if name in _FLUSHING and self._holders:
@@ -477,7 +478,7 @@ class Following:
                 self._skipping.record_copy(database, key, reason, exists=bool(payload))
             elif reason:
                 problem = f"cannot import the key '{printable(key[:60])}' {reason}"
-                raise CannotContinue(problem, alternative=", and with --skip-unsupported")
+                raise CannotContinue(problem, remedy=_SKIP_UNSUPPORTED)
             if reason:
                 state.values[database] = 0, None
 

@@ -15,7 +15,7 @@ from respkv.admin.transfer.declarations import ALIAS_ADD, CREATE
 from respkv.admin.transfer.definitions import Indexes, by_name, libraries_in, read_indexes, read_libraries
 from respkv.admin.transfer.files import Declaration, Library
 from respkv.admin.transfer.live.protocol import BadReplication
-from respkv.admin.transfer.source import CannotContinue
+from respkv.admin.transfer.source import RESOLVE_CONFLICT, CannotContinue
 from respkv.admin.transfer.target.connection import Target
 from respkv.admin.transfer.target.indexes import replay_index_change
 from respkv.keyspace import rdb
@@ -124,4 +124,4 @@ def _libraries_in(payload: bytes) -> list[bytes]:
 
 def _conflict(kind: str, name: bytes) -> CannotContinue:
     problem = f"the source changed the {kind} '{printable(name)}', which the target has as its own"
-    return CannotContinue(problem, alternative=", or with --replace to overwrite it")
+    return CannotContinue(problem, remedy=RESOLVE_CONFLICT)

@@ -15,7 +15,7 @@ from respkv.admin.transfer.key_names import KeyNames
 from respkv.admin.transfer.live.batches import PlannedWrite
 from respkv.admin.transfer.pipeline import checked
 from respkv.admin.transfer.rewriting import other_databases
-from respkv.admin.transfer.source import CannotContinue
+from respkv.admin.transfer.source import RESOLVE_CONFLICT, CannotContinue
 from respkv.admin.transfer.target.connection import Target
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.text.printable import printable
@@ -69,7 +69,7 @@ class ImportedKeys:
         for name, reply in self._claim(target, database, names).items():
             checked(reply)
             problem = f"the source wrote the key {_describe(database, name)}, which the target has as its own"
-            raise CannotContinue(problem, alternative=", or with --replace to overwrite it")
+            raise CannotContinue(problem, remedy=RESOLVE_CONFLICT)
 
     def _claim(self, target: Target[Any], database: int, names: Iterable[bytes]) -> dict[bytes, Any]:
         """Adds the `names` that are free at the target. Returns the others, with their EXISTS reply: 1 or an error."""

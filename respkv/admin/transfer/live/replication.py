@@ -35,7 +35,7 @@ from respkv.admin.transfer.live.protocol import (
     parse_snapshot_header,
 )
 from respkv.admin.transfer.rewriting import for_client
-from respkv.admin.transfer.source import CannotContinue
+from respkv.admin.transfer.source import START_AGAIN, CannotContinue
 from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.fileio.disk import naming
 
@@ -54,8 +54,8 @@ class ReplicationRefused(ClientError):
 
 
 def _restarted() -> CannotContinue:
-    alternative = ", or use the target if the source has lost data: it has the writes that were received"
-    return CannotContinue("the source was restarted or has failed over, and cannot resume replication", "", alternative)
+    remedy = f"{START_AGAIN}, or use the target if the source has lost data: it has the writes that were received"
+    return CannotContinue("the source was restarted or has failed over, and cannot resume replication", "", remedy)
 
 
 class Write(NamedTuple):
