@@ -1,6 +1,7 @@
 """A pipeline of writes and large reads runs at its client's pace, so its replies may exceed the limit in total."""
 
 import pytest
+from msgspec.structs import replace
 
 from respkv.constants.tunables import Tunables
 from respkv.replies import reply_limit
@@ -79,3 +80,12 @@ def test_a_waiting_pipeline_outlasts_its_timeout_and_a_change_of_leader(node):
         sim.run(5)
         sim.transfer(0, "c")
         assert_completes(sim, *waiting)
+
+
+@pytest.mark.parametrize("node", "ab")
+def test_a_pipeline_may_begin_with_the_large_value_that_it_reads(node):
+    with Sim(tunables=replace(SMALL, large_value_bytes=len(VALUE) // 2)) as sim:
+        client = sim.send(node, ["SET", "key", VALUE], *["INCR counter", "GET key"] * UNITS)
+        replies = client.outcomes()
+        assert replies[1::2] == list(range(1, UNITS + 1))
+        assert replies[2::2].count(VALUE) == UNITS

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain, repeat
+from itertools import chain, dropwhile, repeat
 from typing import Any, NamedTuple
 
 from respkv.constants.tunables import Tunables
@@ -19,7 +19,7 @@ from respkv.replies.reply import RespError
 from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.protocol.large_values import split_columns
 from respkv.shard.protocol.operations import can_read
-from respkv.shard.protocol.runs import Ops, Puts, Run
+from respkv.shard.protocol.runs import LargePut, Ops, Puts, Run
 from respkv.storage.fetching import Fetch
 from respkv.storage.record import encode_puts
 from respkv.system.clock import Clock
@@ -102,10 +102,12 @@ class ClientBatch:
         """Whether the batch holds only plain SETs, which are already encoded as records."""
         return not self.sinks and all(type(run) is Puts for run in self.runs)
 
-    @property
-    def is_divisible(self) -> bool:
-        """Whether an execution may end in the middle of the batch."""
-        return (self.origin is None or self.may_be_cut) and not self.body
+    def may_end_after(self, count: int) -> bool:
+        """Whether the batch may be cut after the first `count` of `commands`. Its `body` must stay whole."""
+        if self.origin is not None and not self.may_be_cut:
+            return False
+        runs = dropwhile(lambda run: type(run) is not LargePut, reversed(self.runs)) if self.body else ()
+        return count > sum(len(run.commands) for run in runs if type(run) is Ops)
 
     @property
     def is_repeatable(self) -> bool:

@@ -255,7 +255,7 @@ class Turns:
         budget, total_s = self._budget, 0.0
         for count, args in enumerate(batch.commands):
             cost_s = budget.costs.of(args) or CHEAP_S
-            if count and total_s + cost_s > room_s and batch.origin is None and batch.is_divisible:
+            if total_s + cost_s > room_s and batch.origin is None and batch.may_end_after(count):
                 return count, total_s
             total_s += cost_s
             if cost_s > CHEAP_S or not count:

@@ -44,7 +44,7 @@ def _may_stop(batches: list[ClientBatch], count: int) -> bool:
         return False
     for batch in batches:
         if count <= len(batch.sinks):
-            return batch.is_divisible if count < len(batch.sinks) else type(batch.runs[-1]) is Ops
+            return batch.may_end_after(count) if count < len(batch.sinks) else type(batch.runs[-1]) is Ops
         count -= len(batch.sinks)
     return False
 
