@@ -167,7 +167,7 @@ def test_a_table_keeps_its_busiest_rows_within_a_limit() -> None:
 
 def test_nodes_that_report_nothing_are_named() -> None:
     nodes = [NodeStatus("", "n1", info={"hidden_keys": "0"}), NodeStatus("", "n2", info={"node": "n2"})]
-    assert busiest(nodes)["notes"] == ["the load of clients on n2 is unknown: no response, or an earlier release"]
+    assert busiest(nodes)["notes"] == ["the load of clients on n2 is unknown: no response"]
 
 
 REQUESTS = (

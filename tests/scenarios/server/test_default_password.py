@@ -12,6 +12,7 @@ import pytest
 from respkv.cluster.join import JoinRequest, sign_request
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.cluster.topology import Node
+from respkv.net.schema import PROTOCOL_REVISION
 from respkv.server.auth import digest_file
 from tests.sim.cluster import Sim
 from tests.sim.faults.data_loss import wipe
@@ -97,6 +98,7 @@ def test_a_node_without_credentials_joins_only_once_the_password_is_stored() -> 
             election_timeout_ms=config.election_timeout_ms,
             nonce=b"",
             lacks_credentials=True,
+            protocol=PROTOCOL_REVISION,
         )
         data = msgspec.msgpack.encode(request)
         reply = sim.call("a", [b"CLUSTER", b"JOIN", data, sign_request(SECRET, data)])
