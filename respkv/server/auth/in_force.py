@@ -117,8 +117,10 @@ class UsersInForce:
 
     @property
     def edit_state(self) -> State:
-        """The next start counts as a first one while an option is overridden, so that it reports that again, and after
-        CONFIG SET has cleared `requirepass`, so that the configured password returns as in Redis.
+        """What the next start compares its configuration with.
+
+        It counts as a first start if an option is overridden, so that it reports that again. It also does if CONFIG SET
+        has cleared `requirepass`, so that the configured password returns as in Redis.
         """
         parts = self.configured.parts
         is_cleared = REQUIREPASS in parts and not self.configured.password
