@@ -89,3 +89,11 @@ def test_a_pipeline_may_begin_with_the_large_value_that_it_reads(node):
         replies = client.outcomes()
         assert replies[1::2] == list(range(1, UNITS + 1))
         assert replies[2::2].count(VALUE) == UNITS
+
+
+@pytest.mark.parametrize("node", "ab")
+def test_a_pipeline_may_end_with_a_large_value(node):
+    with Sim(tunables=replace(SMALL, large_value_bytes=len(VALUE) + 1)) as sim:
+        sim.call("a", ["SET", "key", VALUE])
+        replies = sim.send(node, *["INCR counter", "GET key"] * UNITS, ["SET", "last", VALUE * 2]).outcomes()
+        assert (replies.count(VALUE), replies[-1]) == (UNITS, b"OK")

@@ -290,9 +290,11 @@ class Batcher:
 
     def set_all(self, caller: Caller, tokens: Sequence[int], commands: list[list[bytes]]) -> bytes:
         """Adds plain SETs, each with the corresponding token. Returns their provisional reply."""
+        _, keys, values = zip(*commands, strict=True)
+        if self._sinks and max(map(len, values)) >= self.tunables.large_value_bytes:
+            self._close()  # a batch cannot be cut before a large value
         if self.caller is not caller:
             self._join(caller)
-        _, keys, values = zip(*commands, strict=True)
         self._keys += keys
         self._values += values
         self._plain_sets.append((caller, tokens, commands))
