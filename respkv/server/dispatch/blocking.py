@@ -15,12 +15,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container
 from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from respkv.commands.core.table import spec_keys
+from respkv.commands.core.table import Spec, spec_keys
 from respkv.commands.waiting import Wait
 from respkv.keyspace.hash_slot import slot_of
 from respkv.replies import errors
@@ -44,6 +44,11 @@ ALIGNMENT_S: Final = 0.1  # an idle Redis also checks these timeouts ten times a
 def _aligned(timeout_s: float, now: float) -> float:
     """Extends a long timeout to end at a multiple of `ALIGNMENT_S`, so that idle workers share their batches."""
     return timeout_s + -(now + timeout_s) % ALIGNMENT_S if timeout_s >= ALIGNED_FROM_S else timeout_s
+
+
+def must_resubmit(spec: Spec, error: RespError) -> bool:
+    """Whether the error means that the leader has handed the command back, or that the reply to a read was lost."""
+    return error == HANDED_BACK or (error == OMITTED_REPLY and spec.is_readonly)
 
 
 class Arrival(NamedTuple):
@@ -90,18 +95,11 @@ class ShardWait:
         arrival: Arrival,
         answer: Callable[[Reply], None],
         on_queued: Callable[[int], None] | None = None,
-        trailing: Sequence[list[bytes]] = (),
     ) -> None:
         handle.traffic.local[connection.session.cluster_view] += 1
-        self._blocked = blocked = handle.blocked
-        self._waiter = blocked.block(
-            connection,
-            arrival.unix_ms,
-            command,
-            answer,
-            is_rerouted=arrival.is_rerouted,
-            on_queued=on_queued,
-            trailing=trailing,
+        self.handle = handle
+        self._waiter = handle.blocked.block(
+            connection, arrival.unix_ms, command, answer, is_rerouted=arrival.is_rerouted, on_queued=on_queued
         )
 
     @property
@@ -109,13 +107,13 @@ class ShardWait:
         return command_of(self._waiter.command)[1]
 
     def give_up(self, reply: Reply) -> None:
-        self._blocked.give_up(self._waiter, reply)
+        self.handle.blocked.give_up(self._waiter, reply)
 
     def leave(self) -> None:
-        self._blocked.leave(self._waiter)
+        self.handle.blocked.leave(self._waiter)
 
     def pass_on(self) -> None:
-        self._blocked.pass_on(self._waiter)
+        self.handle.blocked.pass_on(self._waiter)
 
 
 def route_restore(router: SlotRouter, gate: Gate, command: list[bytes]) -> None:
@@ -133,15 +131,16 @@ def route_restore(router: SlotRouter, gate: Gate, command: list[bytes]) -> None:
 class BlockedCall:
     """A client's blocking command: the `BlockedCommand` in `Connection.blocked` until it is answered.
 
-    `arrived_ms` is a Unix time, `wait` holds its timeout, and `check` raises RespError if the client may not run it.
-    `submit` sends it to the owners of its keys. `route` returns such a function after they have changed, or raises
-    RespError.
+    It arrived `waited_s` ago, at the Unix time `arrived_ms`. `wait` holds its timeout, and `check` raises RespError if
+    the client may not run it. `submit` sends it to the owners of its keys. `route` returns such a function after they
+    have changed, or raises RespError.
     """
 
     def __init__(
         self,
         call: Call,
         arrived_ms: int,
+        waited_s: float,
         wait: Wait,
         check: Callable[[Call], None],
         gate: Gate,
@@ -173,7 +172,7 @@ class BlockedCall:
         connection.flow.follows_blocking = True
         if wait.timeout_s:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(_aligned(wait.timeout_s, loop.time()), self._unblock)
+            self._timer = loop.call_later(_aligned(wait.timeout_s, loop.time() - waited_s) - waited_s, self._unblock)
 
     def check_permissions(self) -> None:
         """Ends the wait with NOPERM or READONLY if the client may not run the command any more."""
@@ -212,9 +211,7 @@ class BlockedCall:
         return isinstance(self._final_reply, RespError) or (self._final_reply is not None and self._has_checked_keys)
 
     def _on_reply(self, reply: Reply) -> None:
-        is_lost = isinstance(reply, RespError) and (
-            reply == HANDED_BACK or (reply == OMITTED_REPLY and self._call.spec.is_readonly)
-        )
+        is_lost = isinstance(reply, RespError) and must_resubmit(self._call.spec, reply)
         if reply is not _WITHDRAWN and not is_lost:
             self._end(reply)
             return

@@ -157,7 +157,7 @@ def _keys_of_operation(args: list[bytes]) -> list[Key]:
     if words[0] in TRANSACTIONS:
         return [key for command in transaction_of(words).commands for key in _keys_of_operation(command)]
     if words[0] == BLOCK_OP:
-        return [key for command in Block.decode(words).commands for key in _keys_of_operation(command)]
+        return _keys_of_operation(Block.decode(words).command)
     if words[0] not in COMMANDS or can_read(words):
         return []
     keys = written_keys([words], {}, has_multi=True)

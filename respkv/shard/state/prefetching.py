@@ -85,7 +85,7 @@ class Prefetcher:
                 return None
             return self._command(wrapped, prefix_of(database_of(args[1])) if name == BY_OP else prefix)
         if name == BLOCK_OP:
-            return self._of_commands(Block.decode(args).commands)
+            return self._command(Block.decode(args).command, prefix)
         if name in TRANSACTIONS:
             return self._of_commands(transaction_of(args).commands)
         if name in _KEYS_AT:

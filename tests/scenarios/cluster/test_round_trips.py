@@ -42,7 +42,8 @@ TABLE = {
     # Writes that change nothing.
     "SET z other NX":                                   (1, 1, 1, 1, 1),
     "RPOP empty":                                       (1, 1, 1, 1, 1),
-    "BRPOP empty 0.001":                                (1, 1, 1, 1, 1),
+    # The client is queued, and then withdrawn.
+    "BRPOP empty 0.001":                                (2, 2, 2, 2, 2),
     # SCAN asks the other shards if the cursor's has few keys.
     "SCAN 0":                                           (1, 1, 2, 2, 2),
     # These hold all shards in a round. Then the participants confirm their leadership, and shard 0 after them.

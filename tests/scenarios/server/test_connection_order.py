@@ -105,7 +105,7 @@ def test_a_message_for_a_blocked_client_follows_its_pending_replies():
         client.send("INCR count")
         sim.run(0.02)
         client.send("BLPOP jobs 0")
-        sim.run_until(lambda: sim.info("a", "clients")["blocked_clients"] == "1")
+        sim.run(0.02)
         assert sim.call("a", "PUBLISH news m") == 1
         commits.release()
         assert client.replies(2) == [1, [b"message", b"news", b"m"]]

@@ -21,6 +21,7 @@ from respkv.server.events.tracking import Tracking
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.batching.inflight import InFlightBatches
 from respkv.shard.pipeline.blocking.blocked import BlockedClients
+from respkv.shard.state.wait_queues import WaitQueues
 from tests.sim.mutations.planting import Replace, mutation, wrap
 from tests.sim.parameters import (
     CACHE_TASKS,
@@ -124,12 +125,12 @@ def pop_not_pushed_back(replace: Replace) -> None:
     replace(BlockedClients, "push_back", lambda _self, _command: None)
 
 
-@mutation("only the first pop of a disconnected client is pushed back", seed=1, tasks=("batch worker",) * 2, **_CALM)
-def trailing_pops_not_pushed_back(replace: Replace) -> None:
-    @wrap(replace, BlockedClients, "_undo_pop")
-    def undo_pop(original: Callable[..., None], self: BlockedClients, blocked: Any, reply: Any) -> None:
-        blocked.trailing = ()
-        original(self, blocked, reply)
+@mutation("a pop runs although the one before it in its pipeline waits", seed=1, tasks=("batch worker",) * 2, **_CALM)
+def later_pop_runs_unconditionally(replace: Replace) -> None:
+    @wrap(replace, WaitQueues, "block")
+    def block(original: Callable[..., Any], self: WaitQueues, args: list[bytes], *rest: Any) -> Any:
+        self._may_follow = args[1].decode(), int(args[2])
+        return original(self, args, *rest)
 
 
 @mutation("an execution commits before the subscribers' nodes have its push sequence")

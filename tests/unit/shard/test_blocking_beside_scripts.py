@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 import respkv.server.commands  # noqa: F401 - fills the command table
@@ -18,6 +20,11 @@ from tests.support.clock import stopped_clock
 
 BRPOP = [b"BRPOP", b"jobs", b"1"]
 BUSY = RespError("BUSY Redis is busy running a script.")
+
+
+@pytest.fixture(autouse=True)
+def immediate_loop(monkeypatch):
+    monkeypatch.setattr("asyncio.get_running_loop", lambda: Mock(call_soon=lambda callback: callback()))
 
 
 class Follower(Batcher):
@@ -53,6 +60,6 @@ def test_restoring_an_element_is_retried_only_if_it_was_not_applied(error: RespE
     follower.blocked.leave(follower.client)
     follower.seal().applied([[[b"jobs", b"job"]]])
     follower.seal().fail(error)
-    follower.blocked.retry_restores()
+    follower.blocked.submit_restores()
     resent = follower.seal().runs[0].commands if follower.callers else []
     assert resent == [[b"RPUSH", b"jobs", b"job"]] * retries

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from structlog.testing import capture_logs
@@ -30,6 +31,11 @@ from tests.support.one_leader import leading
 FULL = errors.misconf("no room")
 BRPOP = [b"BRPOP", b"jobs", b"1"]
 EVAL = [b"EVAL", b"return 1", b"0"]
+
+
+@pytest.fixture(autouse=True)
+def immediate_loop(monkeypatch):
+    monkeypatch.setattr("asyncio.get_running_loop", lambda: Mock(call_soon=lambda callback: callback()))
 
 
 class Follower(Batcher):
@@ -90,11 +96,11 @@ def test_an_element_popped_for_a_disconnected_client_is_restored_once_writes_are
     for _ in range(3):
         follower.seal().fail(error)
         assert not follower.callers  # no busy loop
-        follower.blocked.retry_restores()
+        follower.blocked.submit_restores()
     batch = follower.seal()
     assert batch.runs == [Ops([[b"RPUSH", b"jobs", b"job"]])]
     batch.applied([1])
-    follower.blocked.retry_restores()
+    follower.blocked.submit_restores()
     assert not follower.callers
 
 
@@ -107,7 +113,7 @@ def test_a_stopping_node_waits_for_a_push_and_logs_it_if_it_has_no_outcome() -> 
     with capture_logs() as logs:
         follower.blocked.undelivered.log_pending()
     assert [(log["event"], log["database"], log["keys"]) for log in logs] == [("undelivered_element", 2, ["jobs"])]
-    follower.blocked.retry_restores()
+    follower.blocked.submit_restores()
     follower.seal().applied([1])
     assert not follower.blocked
 
@@ -118,7 +124,7 @@ def test_a_push_that_must_not_be_repeated_is_logged(error: RespError) -> None:
     follower.blocked.push_back([b"RPUSH", b"jobs", b"job"])
     with capture_logs() as logs:
         follower.seal().fail(error)
-    follower.blocked.retry_restores()
+    follower.blocked.submit_restores()
     assert [(log["event"], log["reason"]) for log in logs] == [("undelivered_element", error.text)]
     assert not follower.blocked
 

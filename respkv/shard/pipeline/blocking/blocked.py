@@ -30,14 +30,15 @@ meanwhile is answered when the script ends.
 
 from __future__ import annotations
 
+import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 from respkv.commands.waiting import undo_pop_command
 from respkv.replies import errors
-from respkv.replies.reply import Reply, RespError
+from respkv.replies.reply import NULL_ARRAY, Reply, RespError
 from respkv.shard.pipeline.batching.batcher import Batcher
 from respkv.shard.pipeline.batching.overdue import OVERDUE_S_MAX
 from respkv.shard.pipeline.blocking.blocked_client import (
@@ -50,10 +51,11 @@ from respkv.shard.pipeline.blocking.blocked_client import (
     State,
 )
 from respkv.shard.pipeline.blocking.undelivered import Release, Undelivered, log_undelivered
-from respkv.shard.pipeline.callers import submit
+from respkv.shard.pipeline.callers import Caller, submit
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.blocking import (
-    FOUND,
+    DETACHED,
+    FOLLOWS,
     NEW,
     PEEK_OP,
     REROUTED,
@@ -61,7 +63,6 @@ from respkv.shard.protocol.blocking import (
     WAITING,
     Block,
     Withdraw,
-    has_trailing_replies,
 )
 from respkv.shard.protocol.entry import OMITTED_REPLY, Origin, decode_replies, encode_replies
 from respkv.shard.protocol.messages import ClientServed, Send
@@ -79,12 +80,43 @@ def _maybe_served() -> RespError:
     return errors.timeout("an earlier leader may have served this client")
 
 
-def _with_trailing(blocked: BlockedClient, reply: Reply) -> Reply:
-    """Extends an unknown outcome to the client's trailing writes, which could otherwise take effect twice."""
-    is_unknown = isinstance(reply, RespError) and errors.is_outcome_unknown(reply)
-    if is_unknown and blocked.trailing and not is_blocking_read(blocked.command):
-        return [FOUND, reply, *[reply] * len(blocked.trailing)]
-    return reply
+class _FirstRegistration(Caller):
+    """Receives the outcome of a client's first `Block`. That may pop at once, so it is awaited beyond its deadline."""
+
+    __slots__ = ("_blocked", "_changes", "_follows", "_owner", "_reply")
+
+    def __init__(self, owner: BlockedClients, blocked: BlockedClient, changes: int, follows: bool) -> None:
+        super().__init__(sum(map(len, blocked.command)))
+        self._owner, self._blocked, self._changes, self._follows = owner, blocked, changes, follows
+        owner.undelivered.commands[self] = blocked.command
+
+    @property
+    def client(self) -> Any:
+        return self._blocked.client or ""
+
+    def on_overdue(self, error: RespError) -> None:
+        self._owner.on_register_failed(self._blocked, error)
+
+    def put(self, token: int, value: Reply) -> None:
+        self._reply = value
+
+    def fail_command(self, token: int, error: RespError) -> None:
+        self._reply = None
+        if errors.is_outcome_unknown(error):
+            log_undelivered(self._blocked.command, error)
+        self.on_overdue(error)
+
+    def done(self) -> None:
+        del self._owner.undelivered.commands[self]
+        if (reply := self._reply) is None:
+            return
+        if self._follows and (reply == UNKNOWN or _is_waiting(reply)):
+            reply = NULL_ARRAY
+        self._owner.on_registered(self._blocked, self._changes, NEW, reply)
+
+
+def _is_waiting(reply: Reply) -> bool:
+    return type(reply) is list and reply[:1] == [WAITING]
 
 
 class BlockedClients:
@@ -121,7 +153,7 @@ class BlockedClients:
         self._number = random.getrandbits(48)  # random, to differ from the numbers used before a restart
         self._changes = 0  # counts the events in which a leader may have lost its waiters
         self._registered_at = 0.0
-        self._refused_restores: list[tuple[list[bytes], Release]] = []
+        self._restores: list[tuple[list[bytes], Release]] = []  # the pushes that are due or were refused
 
     def __len__(self) -> int:
         """The number of clients, and of pops and pushes that a stopping node must wait for."""
@@ -147,20 +179,20 @@ class BlockedClients:
         *,
         is_rerouted: bool = False,
         on_queued: Callable[[int], None] | None = None,
-        trailing: Sequence[list[bytes]] = (),
+        follows: bool = False,
     ) -> BlockedClient:
         """Submits a command that may block, which arrived at the Unix time `arrived_ms`.
 
-        `answer` is called with its reply, possibly before this returns. `is_rerouted` means that the command has
-        already waited on another shard, so it keeps waiting if its key now has another type.
+        `answer` is called with its reply. `is_rerouted` means that the command has already waited on another shard, so
+        it keeps waiting if its key now has another type. One that `follows` the last is answered with `NULL_ARRAY`
+        instead of waiting (`FOLLOWS`).
         """
-        self._number += 1
-        blocked = BlockedClient(
-            client, self._number, arrived_ms, command, answer, on_queued, REROUTED if is_rerouted else NEW, trailing
-        )
-        blocked.leader_view = self._leader_view()
-        self._clients[self._number] = blocked
-        self._register(blocked)
+        self._number = number = self._number + 1
+        known = REROUTED if is_rerouted else NEW
+        blocked = BlockedClient(client, number, arrived_ms, command, answer, on_queued, known, self._leader_view())
+        self._clients[number] = blocked
+        block = Block(self._node, number, DETACHED if follows else arrived_ms, FOLLOWS if follows else known, command)
+        self._batcher.write_all(_FirstRegistration(self, blocked, self._changes, follows), (0,), [block.encode()])
         return blocked
 
     def give_up(self, blocked: BlockedClient, timeout_reply: Reply) -> None:
@@ -183,28 +215,14 @@ class BlockedClients:
     # -- requests to the leader
 
     def _register(self, blocked: BlockedClient) -> None:
+        """Registers a client again that a leader has queued."""
         if blocked.state in HAS_OUTCOME:  # a leader that has forgotten serving it would pop again
             self.complete(blocked.number, blocked.logged_reply)
             return
-        changes, known = self._changes, self._known(blocked)
-
-        def on_reply(reply: Any) -> None:
-            self._on_registered(blocked, reply, known, is_stale=changes != self._changes)
-
-        write, failed = self._batcher.write, partial(self._on_register_failed, blocked)
-        args = Block(self._node, blocked.number, blocked.arrived_ms, known, blocked.command, blocked.trailing).encode()
-        if blocked.registration is not Registration.QUEUED:  # only the reply shows whether it has popped at once
-            self.undelivered.track_pop(
-                [blocked.command, *blocked.trailing],
-                write,
-                args,
-                on_reply,
-                blocked.client,
-                on_failure=failed,
-                on_overdue=failed,
-            )
-        else:
-            submit(write, args, on_reply, blocked.client, on_failure=failed)
+        known = self._known(blocked)
+        args = Block(self._node, blocked.number, blocked.arrived_ms, known, blocked.command).encode()
+        on_reply = partial(self.on_registered, blocked, self._changes, known)
+        submit(self._batcher.write, args, on_reply, blocked.client, partial(self.on_register_failed, blocked))
 
     def _known(self, blocked: BlockedClient) -> int:
         """Returns the last log index up to which this node knows that the client was not served."""
@@ -219,33 +237,27 @@ class BlockedClients:
         """Returns the index of the last entry whose served clients this node has recorded."""
         return machine.applied - 1 if machine.applied == self.applying else machine.applied
 
-    def _on_registered(self, blocked: BlockedClient, reply: Any, known: int, *, is_stale: bool) -> None:
-        """Handles the leader's reply to a registration.
+    def on_registered(self, blocked: BlockedClient, changes: int, known: int, reply: Any) -> None:
+        """Handles the leader's reply to a registration, which declared the client unserved up to the index `known`.
 
-        `known` is the index up to which the registration declared the client unserved. `is_stale` means that the leader
-        has changed or a connection has broken since, so the waiter may be lost.
+        If there have been further `changes` since it was sent, the waiter may be lost.
         """
-        is_first = known in (NEW, REROUTED)
-        was_refused = isinstance(reply, RespError) and not errors.is_outcome_unknown(reply)
-        if blocked.trailing and was_refused and blocked.state is State.WAITING:
-            blocked.trailing = ()  # one of them may be the cause, as with too large a reply
-            self._register(blocked)
-            return
+        is_first = known < 0
         if blocked.registration is Registration.PENDING:
             blocked.registration = Registration.NOT_QUEUED
-        if isinstance(reply, list) and reply[:1] == [WAITING]:
+        if _is_waiting(reply):
             _, blocked.known, *blocked.command = reply
-            blocked.registration, blocked.trailing = Registration.QUEUED, ()
+            on_queued, blocked.on_queued, blocked.registration = blocked.on_queued, None, Registration.QUEUED
             if blocked.state is State.UNRESOLVED:
                 self._enter(blocked, State.WAITING)
-            if is_stale and blocked.state in (State.WAITING, State.SERVED):
+            if changes != self._changes and blocked.state in (State.WAITING, State.SERVED):
                 self._register(blocked)
             elif not is_first and blocked.state is State.DONE:  # a served stream reader, whose entries are gone
                 self._withdraw_answered(blocked)
-            if is_first and blocked.on_queued is not None and blocked.state is State.WAITING:
-                blocked.on_queued(reply[1])
+            if on_queued is not None and blocked.state is State.WAITING:
+                on_queued(reply[1])
         elif is_first and blocked.state in HAS_OUTCOME:  # the reply has come after the withdrawal
-            self._undo_pop(blocked, reply)
+            self._discard(blocked, reply)
         elif blocked.state is State.SERVED:
             self._release(blocked)
         elif reply != UNKNOWN:
@@ -253,7 +265,7 @@ class BlockedClients:
         elif blocked.state in WANTS_DATA and not self._retry_from_log(blocked, known, self._register):
             self._start_search(blocked)
 
-    def _on_register_failed(self, blocked: BlockedClient, error: RespError) -> None:
+    def on_register_failed(self, blocked: BlockedClient, error: RespError) -> None:
         if blocked.registration is not Registration.QUEUED:
             blocked.registration = Registration.NOT_QUEUED
             self._dismiss(blocked, error)
@@ -321,9 +333,9 @@ class BlockedClients:
         """
         if blocked.state in HAS_OUTCOME:
             return
-        answer, blocked.answer = blocked.answer, None
+        answer, blocked.answer, blocked.on_queued = blocked.answer, None, None
         if answer is not None:
-            answer(_with_trailing(blocked, error))
+            answer(error)
         if blocked.state in WANTS_DATA:
             self._withdraw(blocked)
 
@@ -385,22 +397,32 @@ class BlockedClients:
             return
         if blocked.state is State.SERVED:
             reply = blocked.logged_reply
-        self._enter(blocked, State.DONE)
-        if blocked.answer is None:
-            self._undo_pop(blocked, reply)
+        blocked.state = State.DONE
+        self.timed.pop(number, None)
+        answer, blocked.answer, blocked.on_queued = blocked.answer, None, None
+        if answer is None:
+            self._discard(blocked, reply)
         else:
-            blocked.answer(_with_trailing(blocked, reply))
+            answer(reply)
 
-    def _undo_pop(self, blocked: BlockedClient, reply: Any) -> None:
+    def _discard(self, blocked: BlockedClient, reply: Reply) -> None:
         was_queued = blocked.registration is Registration.QUEUED
         if was_queued and isinstance(reply, RespError) and errors.is_outcome_unknown(reply):
             log_undelivered(blocked.command, reply)
-        replies = reply[1:] if has_trailing_replies(reply) else [reply]
-        for command, popped in reversed(list(zip([blocked.command, *blocked.trailing], replies, strict=False))):
-            words = command_of(command)[1]
-            back = None if words[0] == PEEK_OP else undo_pop_command(words, popped)
-            if back is not None:
-                self.restore(wrap_like(command, back))
+        self.undo_pop(blocked.command, reply)
+
+    def undo_pop(self, command: list[bytes], reply: Reply) -> bool:
+        """Pushes back the elements in the `reply` to a blocking `command`. Returns whether there were any.
+
+        Those of one loop iteration return last to first, so that their queue keeps its order.
+        """
+        words = command_of(command)[1]
+        if words[0] == PEEK_OP or (back := undo_pop_command(words, reply)) is None:
+            return False
+        push = wrap_like(command, back)
+        self._restores.insert(0, (push, self.undelivered.hold(push)))
+        asyncio.get_running_loop().call_soon(self.submit_restores)
+        return True
 
     def push_back(self, command: list[bytes]) -> None:
         """Pushes back elements that were popped for a client that has disconnected or received an error.
@@ -413,7 +435,7 @@ class BlockedClients:
             if not isinstance(reply, RespError):
                 return
             if errors.is_admission_error(reply):  # this can last for hours, and retrying at once would be a busy loop
-                self._refused_restores.append((command, self.undelivered.hold(command)))
+                self._restores.append((command, self.undelivered.hold(command)))
             elif errors.failure_of(reply) is errors.Failure.UNAVAILABLE:
                 self.restore(command)
             else:
@@ -457,9 +479,9 @@ class BlockedClients:
         else:
             self.complete(blocked.number, replies[0])
 
-    def retry_restores(self) -> None:
-        """Retries the pushes of `push_back` that were refused, such as with OOM or MISCONF. Call it periodically."""
-        commands, self._refused_restores = self._refused_restores, []
+    def submit_restores(self) -> None:
+        """Submits the pushes that are due. Call it periodically, for those that were refused, such as with OOM."""
+        commands, self._restores = self._restores, []
         for command, release in commands:
             release()
             self.restore(command)

@@ -13,7 +13,7 @@ From each of these, an outcome leads to DONE, and one from the local log may fir
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final
@@ -50,15 +50,14 @@ class BlockedClient:
 
     Attributes:
         number: identifies it among this node's blocked clients, in log entries and in messages between nodes.
-        answer: gets its reply, once. It is None if the client has disconnected or has received an error.
+        answer: gets its reply, once. It is None after that, or if the client has disconnected.
         on_queued: gets the log index after which its first registration found no data.
         known: the last log index up to which it is known to be unserved, or `NEW` or `REROUTED` until it is queued.
-        trailing: the trailing commands of its first registration (`respkv.shard.protocol.blocking.Block`).
+        leader_view: the count of leader changes and broken links, and the leader, when the command was submitted.
         timeout_reply: what it gets if its withdrawal shows that it was not served.
         logged_reply: its reply in the state SERVED.
         deadline: when its log search or the state SERVED ends.
         is_overdue: it has had its `-TIMEOUT`, and its log search continues.
-        leader_view: the count of leader changes and broken links, and the leader, when the command was submitted.
     """
 
     client: Any
@@ -68,11 +67,10 @@ class BlockedClient:
     answer: Callable[[Reply], None] | None
     on_queued: Callable[[int], None] | None
     known: int
-    trailing: Sequence[list[bytes]] = ()
+    leader_view: object
     state: State = State.WAITING
     registration: Registration = Registration.PENDING
     timeout_reply: Reply = None
     logged_reply: Reply = None
     deadline: float = 0.0
     is_overdue: bool = False
-    leader_view: object = None

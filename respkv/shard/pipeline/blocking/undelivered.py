@@ -18,7 +18,6 @@ import structlog
 from respkv.commands.waiting import noack_ids, undo_pop_command
 from respkv.replies import errors
 from respkv.replies.reply import RespError
-from respkv.shard.pipeline.callers import Entrance, OnError, OnReply, submit
 from respkv.shard.protocol.blocking import PEEK_OP
 from respkv.shard.protocol.operations import keys_of
 from respkv.shard.protocol.runs import command_of
@@ -81,48 +80,22 @@ def _text(word: bytes) -> str:
 
 
 class Undelivered:
-    """The pops and pushes of this node for one shard that have no outcome yet."""
+    """The pops and pushes of this node for one shard that have no outcome yet, in `commands`."""
 
     def __init__(self) -> None:
-        self._commands: dict[object, list[bytes]] = {}
+        self.commands: dict[object, list[bytes]] = {}
 
     def __len__(self) -> int:
-        return len(self._commands)
+        return len(self.commands)
 
     def hold(self, command: list[bytes]) -> Release:
         """Counts `command` as pending until the returned function is called, once."""
         token = object()
-        self._commands[token] = command
-        return partial(self._commands.pop, token)
-
-    def track_pop(
-        self,
-        commands: Sequence[list[bytes]],
-        write: Entrance,
-        args: list[bytes],
-        on_reply: OnReply,
-        client: Any,
-        *,
-        on_failure: OnError,
-        on_overdue: OnError,
-    ) -> None:
-        """Submits the operation `args`, which may execute the blocking `commands`. They are pending meanwhile."""
-        release = self.hold(commands[0])
-
-        def replied(reply: Any) -> None:
-            release()
-            on_reply(reply)
-
-        def failed(error: RespError) -> None:
-            release()
-            for command in commands if errors.is_outcome_unknown(error) else ():
-                log_undelivered(command, error)
-            on_failure(error)
-
-        submit(write, args, replied, client, on_failure=failed, on_overdue=on_overdue)
+        self.commands[token] = command
+        return partial(self.commands.pop, token)
 
     def log_pending(self) -> None:
         """Logs the pushes that have no outcome yet. Call it when the node stops."""
-        for command in self._commands.values():
+        for command in self.commands.values():
             if command_of(command)[1][0] in _PUSHES:
                 log_undelivered(command, errors.timeout("the node has stopped"))

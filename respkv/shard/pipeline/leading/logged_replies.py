@@ -35,7 +35,7 @@ from respkv.replies import errors
 from respkv.replies.reply import PairMap, RespError
 from respkv.replies.reply_limit import size_of
 from respkv.shard.pipeline.batching.batcher import ClientBatch
-from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP, Block, has_trailing_replies
+from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP, Block
 from respkv.shard.protocol.cross_shard import CROSS_OP
 from respkv.shard.protocol.entry import OMITTED_REPLY, encode_replies
 from respkv.shard.protocol.operations import can_read, keys_of, names_all_keys, uses_only_named_keys
@@ -100,9 +100,7 @@ def _omit_blocking_reads(batch: ClientBatch) -> list[Any]:
     """Returns the replies to an executed batch, with `OMITTED_REPLY` for each blocking XREAD that has found entries."""
     return [
         OMITTED_REPLY
-        if args[0] == BLOCK_OP
-        and (type(reply) is PairMap or has_trailing_replies(reply))
-        and is_blocking_read(Block.decode(args).command)
+        if args[0] == BLOCK_OP and type(reply) is PairMap and is_blocking_read(Block.decode(args).command)
         else reply
         for args, reply in zip(batch.commands, batch.replies, strict=True)
     ]
@@ -144,11 +142,9 @@ class _Judge(NamedTuple):
         if words[0] == CROSS_OP and type(reply) is list and type(reply[1]) is list:  # the shards, and the result
             return [reply[0], self._transaction(transaction_of(words), reply[1]), *reply[2:]]
         if words[0] == BLOCK_OP:
-            command, *trailing = Block.decode(words).commands
+            command = Block.decode(words).command
             if is_blocking_read(command) or command_of(command)[1][0] == PEEK_OP:
                 return reply
-            for pop in trailing:  # only to note their keys
-                self.logged(pop, None, written_with)
             logged = self.logged(command, reply, written_with)
             return reply if type(reply) is list else logged  # a pop's, or that the client waits
         if words[0] in (WITHDRAW_OP, WATCH_OP):

@@ -1,0 +1,106 @@
+"""A blocking command is an ordinary one until the leader has queued it, and then catches up on what it has missed."""
+
+import pytest
+
+from respkv.control.migration.messages import CLOSE_GATE
+from respkv.raft.messages import ACK
+from respkv.server.dispatch.blocking import BlockedCall
+from respkv.shard.protocol.messages import FORWARD, FORWARDED
+from tests.sim.cluster import Sim
+from tests.sim.slot_moves import Handovers
+
+FINDS = {
+    "BRPOP none jobs 1": "LPUSH jobs x",
+    "BLMOVE jobs mine LEFT LEFT 1": "LPUSH jobs x",
+    "BLMPOP 1 1 jobs LEFT": "LPUSH jobs x",
+    "BZPOPMIN jobs 1": "ZADD jobs 1 x",
+    "BZMPOP 1 1 jobs MIN": "ZADD jobs 1 x",
+    "XREAD BLOCK 1000 STREAMS jobs 0": "XADD jobs * f v",
+    "XREADGROUP GROUP g c COUNT 1 BLOCK 1000 STREAMS jobs >": "XADD jobs * f v",
+}
+
+
+@pytest.mark.parametrize("node", "ab")
+def test_workers_that_find_data_share_an_entry_and_never_count_as_blocked(node, monkeypatch):
+    monkeypatch.delattr(BlockedCall, "__init__")
+    with Sim() as sim:
+        workers = [sim.connect(node) for _ in range(4)]
+        for take, add in FINDS.items():
+            workers[0].pipeline("DEL jobs", *["XGROUP CREATE jobs g 0 MKSTREAM"] * add.startswith("X"), add)
+            before = sim.log_entries()
+            workers[0].send(take)
+            for worker in workers[1:]:
+                worker.send(add, take)
+            replies = [workers[0].reply(), *(worker.replies(2)[1] for worker in workers[1:])]
+            assert all(isinstance(reply, list | bytes) for reply in replies), take
+            assert sim.log_entries() == before + 1, take
+
+
+def test_workers_are_queued_by_their_first_execution_in_their_order():
+    with Sim() as sim:
+        first, second, producer = (sim.connect("b") for _ in range(3))
+        forwards = sim.record(FORWARD)
+        first.send("BRPOP jobs 0")
+        second.send("INCR done", "BRPOP jobs 0")
+        producer.send("LPUSH jobs 1 2 3", "RPOP jobs")
+        assert (first.reply()[1], second.replies(2)[1][1], producer.replies(2)[1]) == (b"1", b"2", b"3")
+        assert len(forwards) == 1
+
+
+def test_the_timeout_counts_from_the_arrival():
+    with Sim() as sim:
+        late, began_at = sim.hold(FORWARDED), sim.world.now
+        worker = sim.send("b", "BRPOP jobs 0.5")
+        sim.run(0.3)
+        late.release()
+        assert worker.reply() is None
+        assert sim.world.now - began_at == pytest.approx(0.5, abs=0.05)
+
+
+def test_a_worker_that_has_lost_its_permission_meanwhile_does_not_wait():
+    with Sim() as sim, sim.connect("b") as worker:
+        worker.pipeline("ACL SETUSER u on >p ~* +@all", "AUTH u p")
+        late = sim.hold(FORWARD, sources="b")
+        worker.send("BRPOP jobs 0")
+        sim.run_until(lambda: late.messages)
+        sim.call("a", "ACL SETUSER u -brpop")
+        sim.run(0.1)
+        late.release()
+        assert worker.outcome() == "NOPERM"
+
+
+def test_a_worker_that_has_left_meanwhile_gets_no_job_and_runs_nothing_further():
+    with Sim() as sim:
+        commits = sim.hold(ACK)
+        worker = sim.send("b", "INCR before", "BRPOP jobs 0", "INCR after")
+        sim.run(0.05)
+        worker.socket.close()
+        sim.run(0.05)
+        commits.release()
+        sim.run(0.5)
+        assert sim.connect("a").pipeline("LPUSH jobs 1", "LLEN jobs", "MGET before after") == [1, 1, [b"1", None]]
+        assert not sim.handle("b").blocked
+
+
+@pytest.mark.parametrize("misses_gate", [False, True])
+def test_a_worker_follows_a_key_that_has_moved_meanwhile(misses_gate):
+    with Sim(nodes=2, replicas=1) as sim:
+        if misses_gate:
+            sim["a"].server.migrations._coordinator._nodes = lambda: {"a"}
+            sim.hold(CLOSE_GATE, targets="b")
+        handovers = Handovers(sim)
+        [queue] = handovers.keys(1)
+        late = sim.hold(FORWARDED, targets="b")
+        worker = sim.send("b", f"BLPOP {queue} 0")
+        sim.run_until(lambda: late.messages)
+        if misses_gate:
+            handovers.hand_over()
+            late.release()
+        else:
+            sim.world.delays_handover = False
+            sim.run_until(lambda: sim["b"].server.gate.is_closed)
+            late.release()
+            handovers.hand_over()
+        sim.call("a", f"RPUSH {queue} job")
+        assert worker.socket.wait(0.5)
+        assert worker.reply() == [queue.encode(), b"job"]
