@@ -15,6 +15,7 @@ journal.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from operator import attrgetter
 from typing import Final, Protocol
 
 from respkv.cluster.map import ClusterMap
@@ -26,6 +27,7 @@ from respkv.raft.log import ShardLog
 
 INTERVAL_S: Final = 1.0
 INLINE_SYNC_BYTES_MAX: Final = 1 << 20  # a larger frame is synced in the thread, however fast the disk is
+_NEEDS_SYNC: Final = attrgetter("needs_sync")
 
 SyncDone = Callable[[int, BaseException | None], None]
 """Called with the sequence number of the last frame that a sync covered, and the error if it failed."""
@@ -38,10 +40,13 @@ class Syncer(Protocol):
         """Syncs `descriptors` in a background thread. `sequence` is the last frame that the sync covers."""
 
     def request_inline(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        """Like `request`, but if the disk is fast, syncs on the event loop in the next `end_iteration`."""
+        """Like `request`, but if the disk is fast, syncs on the event loop in the next `sync_inline`."""
 
-    def end_iteration(self) -> None:
-        """Executes the sync that `request_inline` has requested in this event loop iteration, if any."""
+    def sync_inline(self) -> float | None:
+        """Executes the sync that `request_inline` has left to it, if any, and returns its duration for `record`."""
+
+    def record(self, seconds: float) -> None:
+        """Counts the duration of a sync in the statistics, and in the decision whether the disk is fast."""
 
     def stop(self) -> None:
         """Waits for the sync in flight and stops the background thread."""
@@ -68,19 +73,18 @@ class JournalSync:
             self._is_changing = not self._is_changing
             self._configure(self._live.config)
 
-    def flush(self) -> None:
-        """Writes the journal's buffered records, and syncs them or counts them as durable, as the policy requires."""
-        journal = self._journal
-        if not journal.flush():
-            return
-        if self._syncs_every_frame:
+    def flush(self) -> bool:
+        """Writes the journal's buffered records, and syncs them or counts them as durable, as the policy requires.
+
+        Returns whether it wrote any. If so, the caller must then call `Syncer.sync_inline`.
+        """
+        if not self._journal.flush():
+            return False
+        if self._syncs_every_frame or any(map(_NEEDS_SYNC, self._groups.values())):
             self._sync_frame()
-            return
-        for group in self._groups.values():
-            if group.needs_sync:
-                self._sync_frame()
-                return
-        self._notify(journal.count_written())
+        else:
+            self._notify(self._journal.count_written())
+        return True
 
     def retry(self) -> None:
         """Writes and syncs the records of a full journal if there is space again."""

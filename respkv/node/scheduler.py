@@ -1,18 +1,14 @@
 """Runs a node's work for one event loop iteration: execute, replicate, sync, reply.
 
-An event that gives a replica work, such as a command or a peer's message, marks it *dirty*. `Scheduler.run` then:
+An event that gives a replica work, such as a command or a peer's message, marks it *dirty*. For a shard without a local
+replica, it marks the handle instead. `Scheduler.run` then takes these steps, and skips those that have no work:
 
-1. answers the held reads that are confirmed, and executes or submits the commands that have arrived;
-2. lets each dirty replica propose, commit and replicate entries;
-3. sends one batch of messages to each peer, and writes the journal once;
-4. sends the replies that are complete;
-5. applies the committed entries that no reply had to wait for.
-
-If the disk is fast, the journal is also synced on the event loop, after step 4. What waited for that sync is then sent
-in the same iteration: Raft acknowledgements, and the replies to writes that need no other node.
-
-For a shard without a local replica, the handle is marked dirty instead, and forwards its commands. If no replica is
-dirty and the journal has nothing to write, an iteration only forwards and replies.
+1. It answers the held reads that are confirmed, and executes or submits the commands that have arrived.
+2. Each dirty replica proposes, commits and replicates entries, and each dirty handle forwards its commands.
+3. It sends one frame of messages to each peer, writes the journal once, and sends the replies that are complete.
+4. If the disk is fast, it syncs the journal on the event loop. It then sends what waited for that sync: Raft
+   acknowledgements, and the replies to writes that need no other node.
+5. It applies the committed entries that no reply had to wait for.
 
 The next iteration is scheduled only if work is left: a dirty replica or handle, a new read, or what
 `Server.end_iteration` finds. `Scheduler.schedule` does nothing during the steps above, because `run` checks for such
@@ -122,13 +118,7 @@ class Scheduler:
                 handles, self._with_reads = self._with_reads, {}
                 for handle in handles:
                     handle.forward_reads()
-            if self._dirty or node.journal.has_records:
-                self._run_replicas()
-            else:
-                if self._dirty_remote:
-                    self._pump_remote()
-                node.peers.flush()
-                node.server.send_replies()  # push messages must precede the commands that `end_iteration` resumes
+            self._run_replicas()
             self._scheduled = False
             if self._dirty or self._dirty_remote or self._with_reads:
                 self.schedule()
@@ -140,30 +130,31 @@ class Scheduler:
 
     def _run_replicas(self) -> None:
         node = self._node
-        server, peers = node.server, node.peers
         dirty, self._dirty = self._dirty, []
+        if dirty:
+            self._pump(dirty)
+        if self._dirty_remote:  # before the flush, so that a peer gets one frame
+            self._pump_remote()
+        node.peers.flush()
+        has_written = node.journal.has_records and node.journal_sync.flush()
+        node.server.send_replies()  # push messages must precede the commands that `end_iteration` resumes
+        if has_written:
+            dirty = self._sync(dirty)
+        for replica in dirty:
+            replica.apply_acknowledged()
+
+    def _pump(self, dirty: list[Replica]) -> None:
         batched = 0
         for replica in dirty:
             batched += replica.handle.batcher.batched
             if replica.leader_role.execution.is_suspended:
-                server.send_queued()  # the next slice of the suspended command takes several milliseconds
+                self._node.server.send_queued()  # the next slice of the suspended command takes several milliseconds
                 if replica.leader_role.execution.is_slow:  # it may have steps that cannot be split
-                    server.stalls.renew()
-        self._pace.poll(batched)
+                    self._node.server.stalls.renew()
+        if batched or self._pace.holds:
+            self._pace.poll(batched)
         for replica in dirty:
             replica.pump()
-        if self._dirty_remote:  # before the flush, so that a peer gets one frame
-            self._pump_remote()
-        peers.flush()
-        node.journal_sync.flush()
-        server.send_replies()
-        waiting = len(self._dirty)
-        node.journal_sync.syncer.end_iteration()  # may sync the journal, which marks replicas dirty again
-        if self._dirty:
-            dirty = list(dict.fromkeys(dirty + self._acknowledge_durable(waiting)))
-        peers.flush()
-        for replica in dirty:
-            replica.apply_acknowledged()
 
     def _pump_remote(self) -> None:
         shards, self._dirty_remote = self._dirty_remote, {}
@@ -171,21 +162,31 @@ class Scheduler:
             if shard in self.remote:  # it may have been removed, or have gained a replica
                 self.remote[shard].pump()
 
+    def _sync(self, pumped: list[Replica]) -> list[Replica]:
+        """Syncs the journal if that is due, and sends what waited for it. Returns `pumped` and the dirty replicas."""
+        syncer, waiting = self._node.journal_sync.syncer, len(self._dirty)
+        sync_s = syncer.sync_inline()
+        self._node.peers.flush()
+        if self._dirty:
+            pumped = list(dict.fromkeys(pumped + self._acknowledge_durable(waiting)))
+        if sync_s is not None:  # no acknowledgement waits for the statistics
+            syncer.record(sync_s)
+        return pumped
+
     def _acknowledge_durable(self, waiting: int) -> list[Replica]:
         """Sends the replies that a sync on the event loop has completed. Returns the replicas that were dirty after it.
 
         The first `waiting` replicas in `_dirty` had other work before the sync, and stay dirty. The rest were woken
         only by the sync, so they get another iteration only if they have work left.
         """
-        node = self._node
-        node.peers.flush()
         woken, self._dirty = self._dirty, self._dirty[:waiting]
         synced = woken[waiting:]
         for replica in synced:
             replica.dirty = False
         for replica in woken:
             replica.acknowledge_durable()
-        node.server.send_replies()
+        self._node.server.send_replies()
+        self._node.peers.flush()  # the responses to forwarded writes
         for replica in synced:
             if not replica.leader_role.is_idle:
                 replica.handle.wake()

@@ -187,7 +187,7 @@ class Syncer:
     once. Measuring resumes after a backoff of `BACKOFF_FACTOR * (duration - STALL_S)`.
 
     A request names the descriptors to sync and the `sequence` number of the last write that it covers. When the sync
-    ends, the loop calls `observe(seconds)` and then `done(sequence, error or None)`.
+    ends, the loop calls `done(sequence, error or None)`. `observe` gets the duration of each sync.
     """
 
     def __init__(
@@ -226,10 +226,14 @@ class Syncer:
         else:
             self.request(descriptors, sequence)
 
-    def end_iteration(self) -> None:
-        if self._due is not None:
-            (descriptors, sequence), self._due = self._due, None
-            self._finish(sequence, *self._sync_all(descriptors))
+    def sync_inline(self) -> float | None:
+        """Executes the sync that `request_inline` has left to it, if any, and returns its duration for `record`."""
+        if self._due is None:
+            return None
+        (descriptors, sequence), self._due = self._due, None
+        error, seconds = self._sync_all(descriptors)
+        self._done(sequence, error)
+        return seconds
 
     def stop(self) -> None:
         """Waits for the requested syncs and ends the thread."""
@@ -264,15 +268,12 @@ class Syncer:
 
     def _on_thread_done(self, sequence: int, error: BaseException | None, seconds: float) -> None:
         self._completed = sequence
-        self._finish(sequence, error, seconds)
-
-    def _finish(self, sequence: int, error: BaseException | None, seconds: float) -> None:
-        self._update_is_fast(seconds)
-        self._observe(seconds)
+        self.record(seconds)
         self._done(sequence, error)
 
-    def _update_is_fast(self, seconds: float) -> None:
+    def record(self, seconds: float) -> None:
         """Records the duration of a sync and decides whether the disk is fast enough to sync on the loop."""
+        self._observe(seconds)
         if seconds >= STALL_S:
             self._is_fast = False
             self._durations_s.clear()

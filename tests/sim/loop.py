@@ -145,10 +145,14 @@ class SimSyncer:
         else:
             self.request(descriptors, sequence)
 
-    def end_iteration(self) -> None:
-        if self._inline is not None:
-            request, self._inline = self._inline, None
-            self._sync(*request, self._node.disk.begin_sync())
+    def sync_inline(self) -> float | None:
+        if self._inline is None:
+            return None
+        request, self._inline = self._inline, None
+        self._sync(*request, self._node.disk.begin_sync())
+        return 0.0
+
+    def record(self, seconds: float) -> None: ...
 
     def stop(self) -> None: ...
 

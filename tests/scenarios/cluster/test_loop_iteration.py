@@ -181,6 +181,25 @@ def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration
         assert len(set(steps.values())) == 1
 
 
+def test_a_follower_acknowledges_an_entry_before_it_records_the_duration_of_the_sync() -> None:
+    with Sim() as sim:
+        sim.run(0.1)
+        follower, unsent = sim["b"].core, []
+        sync_inline(sim["b"])
+        before(follower.journal_sync.syncer, "record", lambda _: unsent.append(follower.peers.queued("a")))
+        submit(sim, "a", "INCR key")
+        assert sim.run_until(lambda: unsent) == [[]]
+
+
+def test_an_iteration_that_only_commits_does_not_involve_the_journal() -> None:
+    with Sim() as sim:
+        sim.run(0.1)
+        leader, events = sim["a"].core, []
+        record(events, flushed=(leader.journal_sync, "flush"), synced=(leader.journal_sync.syncer, "sync_inline"))
+        assert sim.call("a", "INCR key") == 1
+        assert events == ["flushed", "synced"]
+
+
 # --- replies
 
 

@@ -132,7 +132,8 @@ class SyncDriver:
         self._sequence += 1
         self.syncer.request_inline((7,), self._sequence)
         assert not self.outcomes or self.outcomes[-1][0] < self._sequence
-        self.syncer.end_iteration()
+        if (seconds := self.syncer.sync_inline()) is not None:
+            self.syncer.record(seconds)
         on_loop = bool(self.outcomes) and self.outcomes[-1][0] == self._sequence
         self.wait()
         assert (self.disk.threads[-1] is threading.current_thread()) is on_loop
@@ -198,7 +199,7 @@ def test_a_sync_on_the_loop_never_overtakes_one_in_the_thread(driver: SyncDriver
     driver.syncer.request((7,), driver._sequence)
     driver._sequence += 1
     driver.syncer.request_inline((7,), driver._sequence)
-    driver.syncer.end_iteration()
+    assert driver.syncer.sync_inline() is None
     driver.disk.unblocked.set()
     driver.wait()
     sequences = [sequence for sequence, _ in driver.outcomes]
