@@ -51,12 +51,13 @@ def check_append(
     `before_decoding` is called for a chunked entry, with its size or an equivalent for its head.
     """
     _, _, _, _, prev, prev_term, _, entries = message
-    if prev > log.last_index or log.term_at(prev) not in {None, prev_term} or (log.missing and log.lacks_any_to(prev)):
+    last = log.last_index
+    if prev > last or log.term_at(prev) not in {None, prev_term} or (log.missing and log.lacks_any_to(prev)):
         return
     new_from = None  # position of the first entry that is not in the log
     for position, (command, index, term) in enumerate(entries):
         if new_from is None:
-            if index <= log.base_index or (log.term_at(index) == term and index not in log.missing):
+            if index <= last and (index <= log.base_index or (log.term_at(index) == term and index not in log.missing)):
                 continue
             new_from = position
         try:
