@@ -9,9 +9,11 @@ A plain SET is encoded here as a record. It gets a provisional `+OK` that is rep
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
-from dataclasses import dataclass, field, replace
 from itertools import chain, dropwhile, repeat
 from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
 
 from respkv.constants.tunables import Tunables
 from respkv.keyspace.system import bucket_of
@@ -41,8 +43,7 @@ class BatchOrigin(NamedTuple):
     is_own_term: bool = False  # see `Forward`
 
 
-@dataclass(slots=True, eq=False)
-class ClientBatch:
+class ClientBatch(msgspec.Struct, eq=False):
     """A batch of commands that share one outcome. Exactly one call of `applied` or `fail` ends it.
 
     It holds only what outlasts a retry. Its state is kept by `respkv.shard.pipeline.batching.inflight`.
@@ -55,8 +56,8 @@ class ClientBatch:
     size: int  # in bytes
     ok: bytes = NO_OK  # the provisional reply of its plain SETs; no other batch may have this object
     # The parts of its large values (`respkv.shard.protocol.large_values`).
-    body: list[bytes] = field(default_factory=list)
-    replies: list[Any] = field(default_factory=list)  # set when the leader has executed the commands
+    body: list[bytes] = []
+    replies: list[Any] = []  # set when the leader has executed the commands
     slot_epoch: int = 0  # by which its commands were routed (`respkv.shard.pipeline.batching.epochs`)
     sequence: int = 0  # its position among the batches of this node
     commands_after: int = 0  # how many commands were cut off after it; orders the parts that share a `sequence`

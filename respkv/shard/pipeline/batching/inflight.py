@@ -79,6 +79,8 @@ from enum import Enum, auto
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from respkv.cluster.topology import Shard
 from respkv.keyspace.changes import Changes
 from respkv.peers import codec
@@ -209,8 +211,7 @@ class ForwardedBatch:
         return self.awaiting in _WITH_RESPONSE and self.lateness is Lateness.ON_TIME and not self.is_turn
 
 
-@dataclass(slots=True, eq=False)
-class Proposal:
+class Proposal(msgspec.Struct, eq=False):
     """A Raft entry that this node has proposed in `term`, with the timestamp `now_ms`."""
 
     term: int

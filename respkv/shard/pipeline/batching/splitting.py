@@ -7,9 +7,10 @@ that hold its commands. The sum of the batches' sizes stays the same.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from respkv.shard.pipeline.batching.batcher import NO_OK, ClientBatch
 from respkv.shard.pipeline.callers import Caller, finish
