@@ -17,16 +17,17 @@ from respkv.commands.core.args import database
 from respkv.commands.core.table import Spec
 from respkv.commands.keys.transfer import check_swappable
 from respkv.commands.streams.streams import read_reply, reading_of
-from respkv.commands.waiting import with_streams
+from respkv.commands.waiting import wait_of, with_streams
 from respkv.keyspace.suspension import in_chunks
 from respkv.keyspace.values import LIST, SET
 from respkv.replies import errors
-from respkv.replies.reply import OK, PairMap, Reply, RespError
+from respkv.replies.reply import NULL_ARRAY, OK, PairMap, Reply, RespError
 from respkv.scripting import Ended
 from respkv.shard.cross_shard import sources
 from respkv.shard.cross_shard.round import Deferred
 from respkv.shard.cross_shard.shards import Shards, by_shard, reply_of, submit_for
 from respkv.shard.cross_shard.steps import (
+    NO_EFFECT,
     CheckGroupRead,
     CheckJsonMset,
     Drop,
@@ -34,6 +35,7 @@ from respkv.shard.cross_shard.steps import (
     Types,
     step_args,
 )
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 
 
 def execute(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
@@ -74,29 +76,35 @@ def _pop_first(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[by
     That shard finds none of the earlier keys, so it pops from the right one.
     """
     types = _types(shards, keys)
-    key = next(filter(types.get, keys), keys[0])
+    key = next(filter(types.get, keys), None)
+    if key is None:
+        return _find_nothing(shards, args, keys)
     return sources.execute_on(shards, shards.shard_of(key), args, keys, [])
 
 
+def _find_nothing(shards: Shards, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
+    """Executes a pop or move whose sources are absent. On a participant, it would make the round commit."""
+    return sources.execute_on(shards, COORDINATOR_SHARD, args, keys, [])
+
+
 def _check_move(shards: Shards, args: list[bytes], keys: Sequence[bytes], kind: int) -> Deferred | None:
-    """Validates LMOVE or SMOVE, whose keys must be of type `kind`. Raises RespError.
+    """Checks that the keys of LMOVE or SMOVE are of type `kind`. Raises RespError.
 
     Returns the command's reply if the source key is absent, or None if the move should proceed.
     """
-    without_source = sources.execute_on(shards, shards.shard_of(keys[1]), args, keys, [])
     types = _types(shards, keys)
-    reply_of(without_source)
     if not types[keys[0]]:
-        return without_source
+        return _find_nothing(shards, args, keys)
     if not set(types.values()) <= {0, kind}:
         raise errors.wrong_type()
     return None
 
 
 def _move_item(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
+    from_left, to_left = (False, True) if spec.name.endswith("rpoplpush") else map(is_left, args[3:5])
+    wait_of(args)  # raises for an invalid timeout
     if (nothing := _check_move(shards, args, keys, LIST)) is not None:
         return nothing
-    from_left, to_left = (False, True) if spec.name.endswith("rpoplpush") else map(is_left, args[3:5])
     popped = submit_for(shards, keys[0], [b"LPOP" if from_left else b"RPOP", keys[0]])
     shards.wait()
     pushed = submit_for(shards, keys[1], [b"LPUSH" if to_left else b"RPUSH", keys[1], reply_of(popped)])
@@ -217,8 +225,8 @@ def _read_streams(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence
     if spec.is_write:
         checks = [submit_for(shards, key, step_args(CheckGroupRead(read))) for key, read in reads]
         shards.wait()
-        for check in checks:
-            reply_of(check)
+        if set(map(reply_of, checks)) == {NO_EFFECT}:  # on a participant, the command would make the round commit
+            return lambda: NULL_ARRAY
     parts = [submit_for(shards, key, read) for key, read in reads]
     return lambda: join_stream_reads([part() for part in parts])
 

@@ -184,6 +184,51 @@ def test_idle_workers_write_nothing(shards):
         assert [log.last_index for log in logs] == before
 
 
+GROUP_READ = f"XREADGROUP GROUP g me BLOCK 100 STREAMS {MID}s {LOW}s > >"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "write", "entries_per_job"),
+    [
+        (f"BRPOP {MID} {LOW} {HIGH} 0.1", f"LPUSH {MID} job", 1),
+        (f"BRPOP {MID} {LOW} {HIGH} 0.1", PUSH, 8),
+        (f"BZPOPMIN {LOW} {HIGH} {MID} 0.1", f"ZADD {LOW} 1 job", 1),
+        (f"BLMPOP 0.1 2 {LOW} {MID} LEFT", PUSH, 1),
+        (f"BLMOVE {LOW} {MID} LEFT RIGHT 0.1", PUSH, 6),
+        (GROUP_READ, f"XADD {LOW}s * f v", 8),
+    ],
+)
+def test_workers_that_poll_as_a_job_arrives_and_miss_it_write_nothing(command, write, entries_per_job):
+    """A job that needs a transaction costs the push, the decision, two entries per participant, and wake-ups."""
+    with Sim(shards=3) as sim:
+        producer, workers = sim.connect("a"), [sim.connect(name) for name in "abcabc"]
+        create_groups(producer)
+        producer(GROUP_READ)  # creates the consumer
+        sim.run(0.1)
+        before, jobs = sim.log_entries(), 5
+        for job in range(jobs):
+            for worker in workers:
+                worker.send(command)
+            sim.run(job * 0.0004)
+            producer(write)
+            assert sum(worker.reply() is not None for worker in workers) == 1
+        sim.run(0.1)
+        assert sim.log_entries() - before <= jobs * entries_per_job + 1
+
+
+def test_a_transaction_that_finds_nothing_to_take_writes_nothing():
+    commands = [f"LMPOP 2 {MID} {LOW} LEFT", f"BZPOPMIN {LOW} {MID} 0", f"BLMOVE {LOW} {MID} LEFT LEFT 0", GROUP_READ]
+    with Sim(shards=3) as sim:
+        create_groups(client := sim.connect("b"))
+        client(GROUP_READ)
+        sim.run(0.1)
+        before = sim.log_entries()
+        assert client.pipeline("MULTI", *commands, "EXEC")[-1] == [None] * len(commands)
+        sim.run(0.1)
+        assert sim.log_entries() == before
+
+
 def test_idle_workers_time_out_together_but_never_early():
     with Sim(nodes=1) as sim:
         ends = set()
