@@ -23,7 +23,7 @@ from respkv.shard.cross_shard.participant import Participant, Phase
 from respkv.shard.cross_shard.round import Round
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
 from respkv.shard.pipeline.leading.leader import LeaderRole
-from respkv.shard.pipeline.leading.unlogged import UnloggedBatches
+from respkv.shard.pipeline.reading.confirmations import Confirmations
 from respkv.shard.protocol import operations
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, OUTCOME_OP, VALIDATE_OP
 from respkv.shard.state import locks, recent_writes, wait_queues
@@ -307,7 +307,12 @@ def read_current_at_start(replace: Replace) -> None:
 
 @mutation("a participant ends a read-only round without confirming its leadership")
 def read_round_without_confirmation(replace: Replace) -> None:
-    replace(UnloggedBatches, "when_confirmed", lambda _self, respond: respond(True))
+    @wrap(replace, Confirmations, "request")
+    def request(original: Any, self: Confirmations, on_outcome: Any, *timeout_s: float) -> None:
+        if timeout_s:  # a held read
+            original(self, on_outcome, *timeout_s)
+        else:
+            on_outcome(True)
 
 
 @mutation("a participant leaves a read-only round before the others are held")

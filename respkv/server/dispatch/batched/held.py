@@ -33,6 +33,7 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import finish
 
 COMMANDS_MAX: Final = 1024  # with this many held reads, a client's next ones wait
+PATIENCE_S: Final = 0.3  # held reads have no deadline of their own, so after this long they become pending reads
 
 
 class HeldReads:
@@ -137,7 +138,7 @@ class HeldReads:
         if len(shards) == 1:
             self._newest[first] = first.leadership.ticket, entry
         for handle in shards:
-            handle.reads.confirmations.request(partial(self._on_outcome, handle, entry))
+            handle.reads.confirmations.request(partial(self._on_outcome, handle, entry), PATIENCE_S)
         return entry
 
     def _on_outcome(self, handle: ShardHandle, entry: UnconfirmedReplies, is_confirmed: bool) -> None:

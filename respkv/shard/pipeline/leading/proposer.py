@@ -59,6 +59,7 @@ class Proposer:
         group: Group,
         batcher: Batcher,
         inflight: InFlightBatches,
+        unlogged: UnloggedBatches,
         state: LocalState,
         execution: Execution,
         runner: BatchRunner,
@@ -66,7 +67,7 @@ class Proposer:
         wake: Callable[[], None],
     ) -> None:
         self.proposed = 0
-        self.unlogged = UnloggedBatches(group, inflight)
+        self.unlogged = unlogged
         self.unlogged_replies = UnloggedReplies()
         self._group = group
         self._batcher = batcher

@@ -23,14 +23,13 @@ an entry, which carries them.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
-from math import inf
 from typing import Any, Final, NamedTuple
 
 from respkv.raft.group import Group
+from respkv.raft.timing import NEVER
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.batching.inflight import InFlightBatches
+from respkv.shard.pipeline.reading.confirmations import Confirmations
 from respkv.shard.protocol.entry import Origin
 from respkv.shard.protocol.operations import LOGGED_OPS
 from respkv.shard.protocol.runs import Ops
@@ -39,21 +38,21 @@ KEPT_PER_NODE_MAX: Final = 32
 
 
 class _Condition(NamedTuple):
-    ticket: float | None  # None if the batch has confirmed the leader itself
+    ticket: float  # `NEVER` if the batch has confirmed the leader itself
     after: int  # the index of the last entry that it depends on
 
 
 class UnloggedBatches:
-    """Holds the replies of one shard's unlogged batches, and its responses in read-only rounds."""
+    """Holds the replies of one shard's unlogged batches."""
 
-    def __init__(self, group: Group, inflight: InFlightBatches) -> None:
+    def __init__(self, group: Group, inflight: InFlightBatches, confirmations: Confirmations) -> None:
         self._group = group
         self._inflight = inflight
+        self._confirmations = confirmations
         self._held: dict[ClientBatch, _Condition] = {}
-        self._responses: deque[tuple[float, Callable[[bool], None]]] = deque()  # with their tickets
 
     def __bool__(self) -> bool:
-        return bool(self._held or self._responses)
+        return bool(self._held)
 
     def hold(self, batches: list[ClientBatch], index: int, *, was_suspended: bool) -> None:
         """Holds batches that have just been executed, and that depend on the entries up to `index`.
@@ -64,41 +63,26 @@ class UnloggedBatches:
         group = self._group
         for batch in batches:
             is_given = not was_suspended and self._confirms_leader(batch)
-            self._held[batch] = _Condition(None if is_given else group.ticket, index)
+            self._held[batch] = _Condition(NEVER if is_given else group.ticket, index)
         self._inflight.unlogged += batches
 
     def _confirms_leader(self, batch: ClientBatch) -> bool:
         origin, confirmation = batch.origin, self._group.confirmation
         return origin is not None and origin.is_own_term and confirmation.is_given_by(origin.node, origin.term)
 
-    def when_confirmed(self, respond: Callable[[bool], None]) -> None:
-        """Calls `respond` with True once this leader is confirmed as of now, or with False once it is deposed."""
-        self._responses.append((self._group.ticket, respond))
-
     def reset(self) -> None:
         """Forgets the conditions of an earlier term, whose batches may be executed again."""
         self._held.clear()
-        while self._responses:
-            self._responses.popleft()[1](False)
 
     def answer(self, committed: int) -> None:
-        """Delivers the replies that are safe, and asks for the confirmation of the others.
+        """Delivers the replies that are safe, and asks for the confirmation of the others. Some must be held.
 
         The clients of the entries up to `committed` must have their replies. Call it outside any execution, because a
         client that gets its reply may run further commands.
         """
-        group, held, responses = self._group, self._held, self._responses
-        confirmed = inf if group.lease_until > group.clock.now() else group.confirmed
-        while responses and responses[0][0] < confirmed:
-            responses.popleft()[1](True)
-        tickets = [ticket for ticket, _ in (*held.values(), *responses) if ticket is not None]
-        if tickets and max(tickets) >= max(confirmed, group.confirmation.asked):
-            group.confirm()
-        safe = {
-            batch
-            for batch, (ticket, index) in held.items()
-            if (ticket is None or ticket < confirmed) and index <= committed
-        }
+        held = self._held
+        confirmed = self._confirmations.confirm(self._group, max(held.values()).ticket)
+        safe = {batch for batch, (ticket, index) in held.items() if ticket < confirmed and index <= committed}
         if safe:
             for batch in self._take_in_order(safe):
                 self._inflight.complete(batch, batch.replies)
@@ -107,7 +91,7 @@ class UnloggedBatches:
     def _join_last_proposal(self, confirmed: float) -> None:
         """Lets the batches that wait only for the entries in flight share their outcome, which may be a timeout."""
         unlogged, proposals = self._inflight.unlogged, self._inflight.proposals
-        while unlogged and proposals and ((ticket := self._held[unlogged[0]].ticket) is None or ticket < confirmed):
+        while unlogged and proposals and self._held[unlogged[0]].ticket < confirmed:
             proposals[max(proposals)].batches.append(unlogged.pop(0))
 
     def _take_in_order(self, safe: set[ClientBatch]) -> list[ClientBatch]:

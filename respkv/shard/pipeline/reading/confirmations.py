@@ -1,15 +1,17 @@
-"""Tells those who have read from a shard's leader without a lease whether it still led (`respkv.raft.confirmation`)."""
+"""Decides whether a shard's leader is confirmed for a read, and when it sends a probe (`respkv.raft.confirmation`).
+
+A reply that waits for nothing else joins the queue here. Pending reads and unlogged batches must also keep the order of
+their clients, so they stay in their own lists, and call `confirm` with their newest ticket.
+"""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from math import inf
 
 from respkv.raft.group import Group
 from respkv.shard.pipeline.leader_hint import LeaderHint
-
-PATIENCE_S: Final = 0.3
 
 
 class Confirmations:
@@ -21,26 +23,36 @@ class Confirmations:
         self._now = now
         self._wake = wake
 
-    def request(self, on_outcome: Callable[[bool], None]) -> None:
-        """Calls `on_outcome` later, with whether a majority has confirmed that this node led at the time of this call.
+    def request(self, on_outcome: Callable[[bool], None], timeout_s: float = inf) -> None:
+        """Calls `on_outcome` later, with whether this node is confirmed to have led at the time of this call.
 
-        If not, the caller must discard what it has read, and submit pending reads. That happens when leadership is lost
-        and after `PATIENCE_S`, so the caller needs no deadline of its own.
+        If not, because it has lost its leadership or `timeout_s` has passed, the caller must discard what it has read.
         """
-        self.waiting.append((self._leadership.ticket, self._now() + PATIENCE_S, on_outcome))
+        self.waiting.append((self._leadership.ticket, self._now() + timeout_s, on_outcome))
         self._wake()
+
+    def first_unconfirmed(self, group: Group) -> float:
+        """On the leader, returns the lowest ticket that still needs a confirmation."""
+        return inf if self._leadership.has_lease else group.confirmed
+
+    def confirm(self, group: Group, ticket: float) -> float:
+        """Sends a probe, unless `ticket` is confirmed or one in flight will confirm it. Returns `first_unconfirmed`."""
+        unconfirmed = self.first_unconfirmed(group)
+        if ticket >= unconfirmed and ticket >= group.confirmation.asked:
+            group.confirm()
+        return unconfirmed
 
     def advance(self, group: Group) -> None:
         """On the leader, completes the requests that are confirmed, and sends a probe for those that are new."""
-        waiting = self.waiting
-        while waiting and waiting[0][0] < group.confirmed:
-            waiting.popleft()[2](True)
-        if waiting and waiting[-1][0] >= group.confirmation.asked:
-            group.confirm()
+        if waiting := self.waiting:
+            unconfirmed = self.confirm(group, waiting[-1][0])
+            while waiting and waiting[0][0] < unconfirmed:
+                waiting.popleft()[2](True)
 
     def check_deadlines(self, now: float) -> None:
-        while self.waiting and self.waiting[0][1] <= now:
-            self.waiting.popleft()[2](False)
+        for late in [each for each in self.waiting if each[1] <= now]:
+            self.waiting.remove(late)
+            late[2](False)
 
     def fail_all(self) -> None:
         """Call it when this node's role has changed. A later term's confirmation says nothing about earlier reads."""

@@ -377,16 +377,8 @@ class Reads:
         """On the leader, answers the reads that are safe now, and sends a probe for the others."""
         machine = self._state.reader
         assert machine is not None
-        if not group.readable:
-            return
-        confirmed = self._confirmed(group)
-        if self.waiting and max(map(_TICKET, self.waiting)) >= max(confirmed, group.confirmation.asked):
-            group.confirm()
-        self._serve_until(confirmed, machine)
-
-    def _confirmed(self, group: Group) -> float:
-        """Returns the first ticket that still needs a confirmation."""
-        return float("inf") if self._leadership.has_lease else group.confirmed
+        if group.readable and self.waiting:
+            self._serve_until(self.confirmations.confirm(group, max(map(_TICKET, self.waiting))), machine)
 
     def _serve_until(self, confirmed: float, machine: Machine) -> None:
         """Tries to answer the reads whose tickets are below `confirmed`. None overtakes a read of its sender."""
@@ -453,7 +445,7 @@ class Reads:
 
         The reads of `cold_senders` keep waiting. So do those of a sender that has only unconfirmed reads and no writes.
         """
-        reads, confirmed = self.waiting, self._confirmed(group)
+        reads, confirmed = self.waiting, self.confirmations.first_unconfirmed(group)
         joining = {read.sender for read in reads if read.ticket < confirmed}
         joining.update(*(batch.senders for batch in self._inflight.queue))
         joining -= self.cold_senders()
