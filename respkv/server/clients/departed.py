@@ -12,8 +12,8 @@ import asyncio
 from itertools import takewhile
 from typing import Final
 
-from respkv.commands.core.table import Spec, find, spec_keys
-from respkv.commands.pops import SILENT_MOVES
+from respkv.commands.core.table import find
+from respkv.commands.pops import ELEMENT_MOVES, may_pop
 from respkv.server.session.session import Session
 
 GIVES_UP_AFTER_S: Final = 0.1
@@ -28,25 +28,16 @@ def commands_to_finish(session: Session, backlog: list[list[bytes]], *, has_give
         return backlog
     queued = session.transaction.requests if session.transaction is not None else ()
     read_keys: set[bytes] = set()
-    if any(_needs_client(request.spec, request.args, read_keys) for request in queued):
+    if any(_needs_client(request.args, read_keys) for request in queued):
         return []
-    return list(takewhile(lambda args: not _needs_client(find(args[0]), args, read_keys), backlog))
+    return list(takewhile(lambda args: not _needs_client(args, read_keys), backlog))
 
 
-def _needs_client(spec: Spec | None, args: list[bytes], read_keys: set[bytes]) -> bool:
-    """Whether the command may block, or remove data that a reply holds. It adds the keys of a read to `read_keys`.
-
-    That reply may be an earlier one: LRANGE with LTRIM is a pop too. An unknown name may be that of a renamed pop.
-    """
-    if spec is None or spec.routing.may_block:
+def _needs_client(args: list[bytes], read_keys: set[bytes]) -> bool:
+    """Whether the command may block or pop, or takes a job that its client was to process."""
+    if (spec := find(args[0])) is None or spec.routing.may_block or args[0].upper() in ELEMENT_MOVES:
         return True
-    if args[0].upper() in SILENT_MOVES:
-        return False
-    keys = spec_keys(spec, args) if spec.arity_ok(len(args)) else ()
-    if any("RO" in each.access and "access" in each.access for each in spec.key_specs):
-        read_keys.update(keys)
-    was_read = not read_keys.isdisjoint(keys)
-    return any("delete" in each.access and (was_read or "access" in each.access) for each in spec.key_specs)
+    return may_pop(args, read_keys) and not spec.routing.uses_scripts
 
 
 class DiscardingTransport(asyncio.Transport):

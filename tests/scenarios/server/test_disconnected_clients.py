@@ -56,6 +56,18 @@ def test_a_move_that_replies_with_no_data_is_executed(sim, move):
     assert sim.call("a", "SMEMBERS {a}new") == [b"member"]
 
 
+@pytest.mark.parametrize("pop", ["GETSET k new", "set k new get", "GETEX k PXAT 1", "GET k|SET k new"])
+def test_a_value_that_nobody_would_receive_is_not_replaced(sim, pop):
+    sim.call("a", "SET k old")
+    assert final_count(sim, *send_and_reset(sim, *ROUND * 2, *pop.split("|"), *ROUND)) == 2
+    assert sim.call("a", "GET k") == b"old"
+
+
+@pytest.mark.parametrize(("command", "count"), [("GETEX k EX 100", 3), ("LMOVE jobs taken LEFT LEFT", 2)])
+def test_of_the_writes_that_keep_what_they_return_only_a_move_needs_its_client(sim, command, count):
+    assert final_count(sim, *send_and_reset(sim, *ROUND * 2, command, *ROUND)) == count
+
+
 @pytest.mark.parametrize("pop", [["LPOP jobs"], ["LRANGE jobs 0 0", "LTRIM jobs 1 -1"], ["MISSING", "DEL jobs"]])
 def test_a_client_that_has_not_waited_pops_as_in_redis(sim, pop):
     sim.call("a", "RPUSH jobs job")

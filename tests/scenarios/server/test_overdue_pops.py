@@ -2,8 +2,9 @@
 
 import pytest
 
+from respkv.commands.pops import may_pop
 from respkv.raft.messages import ACK
-from respkv.shard.pipeline.batching.overdue import POP_TIMEOUTS, may_pop
+from respkv.shard.pipeline.batching.overdue import POP_TIMEOUTS
 from respkv.shard.protocol.messages import FORWARD
 from tests.sim.cluster import Sim
 
@@ -88,6 +89,23 @@ def test_a_pop_times_out_if_its_node_stays_cut_off(through):
 
 
 @pytest.mark.parametrize(
+    ("commands", "waits"),
+    [
+        *((each, True) for each in ("GETSET k 0", "SET k 0 GET", "GETEX k PXAT 1", "MULTI|GET k|SET k 0|EXEC")),
+        *((each, False) for each in ("GETEX k EX 10", "LMOVE l m LEFT LEFT", "MULTI|GET k|RENAME k n|EXEC")),
+    ],
+)
+def test_only_a_pop_waits_beyond_its_timeout(commands, waits):
+    with cluster() as sim:
+        sim.connect("a").pipeline("SET k 1", "RPUSH l job")
+        commits = sim.hold(ACK)
+        client = sim.send("a", *commands.split("|"))
+        sim.run(2 * TIMEOUT_S)
+        commits.release()
+        assert ("TIMEOUT" not in str(client.replies(commands.count("|") + 1))) is waits
+
+
+@pytest.mark.parametrize(
     ("command", "is_pop"),
     [
         *((each, True) for each in ("GETDEL k", "SPOP k", "GETSET k 0", "SET k 0 get", "HGETDEL k FIELDS 1 f")),
@@ -95,7 +113,8 @@ def test_a_pop_times_out_if_its_node_stays_cut_off(through):
         ("XREADGROUP NOACK GROUP g c STREAMS k >", True),
         *((each, True) for each in ("GETEX k pxat 1", "HGETEX k EX 0 FIELDS 1 f", "HGETEX k FIELDS 1 f EXAT 1")),
         *((each, False) for each in ("GETEX k EX 10", "GETEX", "HGETEX k PERSIST FIELDS 1 0", "XREADGROUP NOACK")),
-        ("LTRIM read 1 -1", True),
+        *((each, True) for each in ("LTRIM read 1 -1", "set read 0", "EVAL s 0", "RENAMED k")),
+        *((each, False) for each in ("RENAME read l", "LMOVE read l LEFT LEFT", "SCRIPT LOAD s", "PING")),
         *((each, False) for each in ("SET k GET", "INCR k", "DEL k", "LMOVE k l LEFT LEFT", "EVAL_RO s 0", "GET read")),
         ("XREADGROUP GROUP g c STREAMS k >", False),
     ],

@@ -10,15 +10,14 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from respkv.commands.core.table import COMMANDS, find, spec_keys
-from respkv.commands.pops import is_pop
+from respkv.commands.core.table import COMMANDS
+from respkv.commands.pops import changes_what_was_read, may_pop
 from respkv.replies import errors
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
-from respkv.shard.protocol.operations import TRANSACTIONS, can_read, keys_of
+from respkv.shard.protocol.operations import TRANSACTIONS
 from respkv.shard.protocol.runs import command_of, without_user
 from respkv.shard.protocol.transaction import transaction_of
-from respkv.shard.state.scripts import runs_scripts
 
 POP_TIMEOUTS: Final = 15
 """A pop waits this many times the cluster timeout for its outcome. Its node then counts as cut off."""
@@ -45,11 +44,11 @@ def _separate_poppers(batch: ClientBatch) -> list[Caller]:
     """Returns the callers of this node's clients that may pop in `batch`. None of them serves another client."""
     poppers: dict[Caller, None] = {}
     read_keys: dict[Any, set[bytes]] = defaultdict(set)
-    trimming = {caller for caller in set(batch.callers) if _removes_what_it_reads(caller.pipeline)}
+    trimming = {caller for caller in set(batch.callers) if _changes_what_it_reads(caller.pipeline)}
     for position, (args, (caller, token)) in enumerate(zip(batch.commands, batch.sinks, strict=True)):
         client = caller.client_of(token)
         is_client = caller.on_overdue is None and not isinstance(client, str)
-        if is_client and (caller in trimming or may_pop(args, read_keys[client])):
+        if is_client and (caller in trimming or _has_pop(args, read_keys[client])):
             batch.sinks[position] = own, _ = caller.separate(token)
             poppers[own] = None
             if own is not caller:
@@ -58,31 +57,14 @@ def _separate_poppers(batch: ClientBatch) -> list[Caller]:
     return list(poppers)
 
 
-def _removes_what_it_reads(pipeline: Sequence[list[bytes]]) -> bool:
+def _changes_what_it_reads(pipeline: Sequence[list[bytes]]) -> bool:
     """Whether it pops with two commands, such as LRANGE and LTRIM, which may be in different batches."""
     read_keys: set[bytes] = set()
-    for args in pipeline:
-        if (spec := find(args[0])) is None or not spec.arity_ok(len(args)):
-            continue
-        if spec.is_readonly:
-            read_keys.update(spec_keys(spec, args))
-        elif any("delete" in each.access for each in spec.key_specs) and read_keys.intersection(spec_keys(spec, args)):
-            return True
-    return False
+    return any(changes_what_was_read(args, read_keys) for args in pipeline)
 
 
-def may_pop(args: list[bytes], read_keys: set[bytes]) -> bool:
-    """Whether a command may remove data that its reply holds, or the reply to an earlier read of `read_keys`.
-
-    It adds the keys of a read to `read_keys`.
-    """
-    args = without_user(args)
-    words = command_of(args)[1]
-    if words[0] in TRANSACTIONS:
-        return any(may_pop(command, read_keys) for command in transaction_of(words).commands)
-    if words[0] not in COMMANDS:
-        return False
-    if can_read(args):
-        read_keys.update(keys_of(args))
-        return False
-    return runs_scripts(words) or is_pop(words) or not read_keys.isdisjoint(keys_of(args))
+def _has_pop(operation: list[bytes], read_keys: set[bytes]) -> bool:
+    args = command_of(without_user(operation))[1]
+    if args[0] in TRANSACTIONS:
+        return any(_has_pop(command, read_keys) for command in transaction_of(args).commands)
+    return args[0] in COMMANDS and may_pop(args, read_keys)

@@ -10,7 +10,7 @@ fails with `-TIMEOUT`. The node does not repeat the read, which could then see l
 | A read                                                        | Only if it is short                                 |
 | A read whose key a later command of the batch may write       | Up to `entry_replies_bytes_max`, if there is room   |
 | A write that keeps the data that it returns, such as LMOVE    | Likewise                                            |
-| A *pop*: any other write, or a read whose key its transaction | Always. Above that limit the command is rolled back |
+| A pop: any other write, or a read whose key its transaction   | Always. Above that limit the command is rolled back |
 | writes later                                                  | and refused (`oversized_pops`).                     |
 
 The commands of a transaction are judged one by one, and a script as a whole. A script, or a command such as FLUSHDB,
