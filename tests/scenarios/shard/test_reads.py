@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
+from unittest.mock import Mock
 
 import pytest
 
 from respkv.raft.messages import ACK, APPEND
+from respkv.shard.pipeline.reading import reads
 from respkv.shard.protocol.messages import FORWARDED, READ_DONE
 from tests.scenarios.shard.support import append, assert_converged, hold_change_in_flight, last_index, outcomes, stored
 from tests.sim.cluster import Sim
@@ -301,3 +303,10 @@ def test_a_read_of_a_collection_in_flight_moves_to_the_next_leader(sim):
     hold_change_in_flight(sim)
     assert sim.call("a", "LLEN list") == 2
     assert not sim.replica("a").group.leader
+
+
+def test_a_bug_in_a_forwarded_read_fails_it_and_is_not_hidden_by_a_second_attempt(monkeypatch):
+    with Sim() as sim:
+        sim.expects_internal_errors = True
+        monkeypatch.setattr(reads, "read_by_shortcut", Mock(side_effect=[ZeroDivisionError, None]))
+        assert str(sim.call("b", "GET k")).startswith("ERR internal error")

@@ -209,9 +209,9 @@ class Reads:
             return False
         except (ReadNeedsLog, RespError, Damaged, OSError):  # `add` executes the command again and handles these
             return False
-        except Exception:  # a bug, which `add` may not share
+        except Exception:
             log.exception("command_failed", command=args[0].decode(errors="replace"))
-            return False
+            reply = errors.internal()
         if reply is NO_SHORTCUT:
             return False
         caller.put(token, reply)
