@@ -110,7 +110,7 @@ class _FirstRegistration(Caller):
         del self._owner.undelivered.commands[self]
         if (reply := self._reply) is None:
             return
-        if self._follows and (reply == UNKNOWN or _is_waiting(reply)):
+        if self._follows and (reply == UNKNOWN or _is_waiting(reply)):  # a leader of 0.10.0 has not run it
             reply = NULL_ARRAY
         self._owner.on_registered(self._blocked, self._changes, NEW, reply)
 

@@ -14,9 +14,10 @@ From each of these, an outcome leads to DONE, and one from the local log may fir
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final
+
+from msgspec import Struct
 
 from respkv.replies.reply import Reply
 
@@ -44,8 +45,7 @@ class Registration(Enum):
     QUEUED = auto()
 
 
-@dataclass(slots=True, eq=False)
-class BlockedClient:
+class BlockedClient(Struct, eq=False):
     """A client in a blocking command.
 
     Attributes:
