@@ -125,7 +125,7 @@ def pop_not_pushed_back(replace: Replace) -> None:
     replace(BlockedClients, "push_back", lambda _self, _command: None)
 
 
-@mutation("a pop runs although the one before it in its pipeline waits", seed=1, tasks=("batch worker",) * 2, **_CALM)
+@mutation("a pop runs although the one before it in its pipeline waits", seed=2, tasks=("batch worker",) * 2, **_CALM)
 def later_pop_runs_unconditionally(replace: Replace) -> None:
     @wrap(replace, WaitQueues, "block")
     def block(original: Callable[..., Any], self: WaitQueues, args: list[bytes], *rest: Any) -> Any:
