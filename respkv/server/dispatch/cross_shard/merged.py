@@ -48,7 +48,7 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import Caller, finish
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, asks_for_coordinator
 from respkv.shard.protocol.runs import sent_by
-from respkv.shard.protocol.transaction import Messages, aborted_unit, is_not_run, message_index
+from respkv.shard.protocol.transaction import Messages, aborted_unit, is_not_run, place_messages
 
 COLLECT_S: Final = 0.001
 """How long a connection's waiting commands are held after its round, so that those that its replies cause join them.
@@ -256,8 +256,7 @@ class MergedPipeline:
                     waiting.append((index, request.args))
                 index += request.spec.kind == "data"
             if waiting and self._must_follow_messages(unit):
-                for before, (name, channel, message) in waiting:
-                    messages.setdefault(message_index(before, index), []).append((name, channel, message))
+                messages |= place_messages(waiting, index)
                 waiting.clear()
         return messages
 
