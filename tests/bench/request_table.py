@@ -108,6 +108,7 @@ REQUESTS = (
     Request("watch-multi-round-trips", "WATCH %k | GET %k | MULTI ; SET %k %v100 ; EXEC"),
     Request("script-limit", f"{_EVALSHA['limit']} 1 %k"),
     Request("script-lock", f"SET %k owner NX PX 30000 ; {_EVALSHA['unlock']} 1 %k owner"),
+    Request("script-pipeline-100", repeat(f"{_EVALSHA['limit']} 1 %k:{{n}} ;", 100)),
     Request("script-two-keys", f"{_EVALSHA['move']} 2 app:{{jobs}}:%i app:{{jobs}}:waiting %v200"),
     Request("connect-get", "HELLO 2 ; CLIENT SETINFO lib-name bench ; GET %k", _STRING, reconnects=True),
 )
