@@ -150,9 +150,8 @@ def test_the_leader_of_the_only_shard_answers_at_once_and_as_a_follower_does(dat
         found = list(pages(leader, "COUNT 30"))
         assert (joined(found), commands_by_shard(sim, 1)) == (stored, [before + len(found)])
         assert str(leader("SCAN nowhere")) == "ERR invalid cursor"
-        assert not fan_out.called
         assert list(pages(follower, "COUNT 30")) == found
-        assert fan_out.call_count == len(found)
+        assert not fan_out.called
 
 
 def test_a_scan_of_the_only_shard_sees_the_writes_before_it_in_its_pipeline() -> None:
@@ -161,6 +160,12 @@ def test_a_scan_of_the_only_shard_sees_the_writes_before_it_in_its_pipeline() ->
             [b"0", [b"key"]],
             [b"0", []],
         ]
+
+
+@pytest.mark.parametrize("node", ["a", "b"])
+def test_a_scan_of_the_only_shard_sees_no_later_write(node: str) -> None:
+    with Sim() as sim:
+        assert sim.connect(node).pipeline("SCAN 0", "SCAN 0", "SET key 1") == [[b"0", []], [b"0", []], b"OK"]
 
 
 def test_a_deposed_leader_of_the_only_shard_does_not_answer() -> None:
