@@ -88,11 +88,6 @@ class Unit(msgspec.Struct, eq=False):
         return any(request.spec.is_write for request in self.requests)
 
     @property
-    def commits_message(self) -> bool:
-        """Whether it has a write and a message. The shard sends that, because this node may fail after the commit."""
-        return bool(self.enclosing) and self.has_message and self.is_write
-
-    @property
     def is_local_read(self) -> bool:
         """Whether this node can answer it at once."""
         is_read = all(request.spec.is_readonly for request in self.requests) and not self.has_script
@@ -226,8 +221,8 @@ class MergedPipeline:
 
     def _must_follow_messages(self, unit: Unit) -> bool:
         """Returns whether `unit` may cause a push on its shard, which must follow the messages before it."""
-        if unit.commits_message or (unit.is_write and self._order.orders_messages(self._call.session)):
-            return True
+        if unit.is_write and (unit.has_message or self._order.orders_messages(self._call.session)):
+            return True  # the shard sends a transaction's own message, because this node may fail after the commit
         scripts = (each for each in unit.requests if each.spec.is_write and each.spec.routing.uses_scripts)
         return any(self._hooks.script_may_publish(each.args) for each in scripts)  # a client may subscribe meanwhile
 
