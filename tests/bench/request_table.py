@@ -55,6 +55,7 @@ _LARGE_HASH = "HSET %k " + repeat("field{n} %v1000", 5)
 _SET = "SADD %k " + repeat("member{n}", 20)
 _RANKING = "ZADD app:ranking " + repeat("%r player:%i:{n}", 20)
 _GROUP = "XGROUP CREATE %k workers $ MKSTREAM"
+_LIMITS = repeat(f"{_EVALSHA['limit']} 1 %k:{{n}} ;", 30)
 
 REQUESTS = (
     Request("get-100", "GET %k", _STRING),
@@ -108,7 +109,8 @@ REQUESTS = (
     Request("watch-multi-round-trips", "WATCH %k | GET %k | MULTI ; SET %k %v100 ; EXEC"),
     Request("script-limit", f"{_EVALSHA['limit']} 1 %k"),
     Request("script-lock", f"SET %k owner NX PX 30000 ; {_EVALSHA['unlock']} 1 %k owner"),
-    Request("script-pipeline-100", repeat(f"{_EVALSHA['limit']} 1 %k:{{n}} ;", 100)),
+    Request("script-pipeline-30", _LIMITS),
+    Request("script-pipeline-unordered", f"CLIENT SETNAME respkv-bulk | {_LIMITS}"),
     Request("script-two-keys", f"{_EVALSHA['move']} 2 app:{{jobs}}:%i app:{{jobs}}:waiting %v200"),
     Request("connect-get", "HELLO 2 ; CLIENT SETINFO lib-name bench ; GET %k", _STRING, reconnects=True),
 )
