@@ -151,6 +151,22 @@ def count_instructions(
     return 0
 
 
+@app.command(name="routes")
+def measure_routes(*, only: str = "") -> int:
+    """Count the instructions that each shortcut of the request path saves, on the simulated cluster: 2 minutes.
+
+    Parameters
+    ----------
+    only
+        Part of the names of the shortcuts to measure.
+    """
+    from tests.bench import routes  # it needs the simulator
+
+    for line in routes.table(only):
+        print(line, flush=True)
+    return 0
+
+
 @app.command(name="requests")
 def measure_requests(
     *,
