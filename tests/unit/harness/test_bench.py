@@ -8,11 +8,12 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from pkgutil import resolve_name
 from types import SimpleNamespace
 
 import pytest
 
-from tests.bench import floor, overload, redis_benchmark
+from tests.bench import floor, overload, redis_benchmark, routes
 from tests.bench.application_report import build_report, cpu_table, to_markdown
 from tests.bench.applications import choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.cli.throughput import compare_default_tests
@@ -298,3 +299,10 @@ def test_an_overload_client_counts_errors_and_lost_connections_as_failures(monke
     outcomes = [asyncio.run(overload.Client(0).run([overload.ROWS["lrem"].request], 0))[0] for _ in range(4)]
     assert [each.is_ok for each in outcomes] == [True, False, False, True]
     assert overload.bystander_cells(outcomes) == ["2,000", "50.0%"]
+
+
+def test_every_shortcut_that_is_measured_exists_and_is_documented():
+    page = (ROOT / "docs/internals/routes.md").read_text().replace("`", "")
+    for route in routes.ROUTES:
+        assert resolve_name(f"respkv.{route.target}") is not route.without
+        assert f"| {route.name} |" in page
