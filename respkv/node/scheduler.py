@@ -3,7 +3,7 @@
 An event that gives a replica work, such as a command or a peer's message, marks it *dirty*. For a shard without a local
 replica, it marks the handle instead. `Scheduler.run` then takes these steps, and skips those that have no work:
 
-1. It answers the held reads that are confirmed, and executes or submits the commands that have arrived.
+1. It answers the unconfirmed reads that are confirmed, and executes or submits the commands that have arrived.
 2. Each dirty replica proposes, commits and replicates entries, and each dirty handle forwards its commands.
 3. It sends one frame of messages to each peer, writes the journal once, and sends the replies that are complete.
 4. If the disk is fast, it syncs the journal on the event loop. It then sends what waited for that sync: Raft
@@ -151,7 +151,7 @@ class Scheduler:
                 self._node.server.send_queued()  # the next slice of the suspended command takes several milliseconds
                 if replica.leader_role.execution.is_slow:  # it may have steps that cannot be split
                     self._node.server.stalls.renew()
-        if batched or self._pace.holds:
+        if batched or self._pace.delays:
             self._pace.poll(batched)
         for replica in dirty:
             replica.pump()

@@ -446,7 +446,7 @@ def dropped() -> RespError:
     return RespError("TRYAGAIN the node is overloaded and the client has closed its side; the command was not applied")
 
 
-def held_too_long(seconds: float) -> RespError:
+def reserved_too_long(seconds: float) -> RespError:
     """The error for a cross-shard transaction that was aborted because other writes had to wait too long for it."""
     return cluster_down(f"the transaction held several shards for {seconds:.0f} s (split it, or use a hash tag)")
 

@@ -12,9 +12,9 @@ from respkv.shard.pipeline.forwarding.forward_client import ForwardClient
 from respkv.shard.pipeline.forwarding.forward_server import ForwardServer
 from respkv.shard.pipeline.forwarding.outcome_client import OutcomeClient
 from respkv.shard.pipeline.forwarding.outcome_server import OutcomeServer
-from respkv.shard.pipeline.holding.turns import Turns
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reading.reads import Reads
+from respkv.shard.pipeline.throttling.turns import Turns
 from respkv.shard.protocol.blocking import detach_blocks
 from respkv.shard.protocol.messages import (
     ClientServed,

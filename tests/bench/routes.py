@@ -88,7 +88,9 @@ ROUTES = (
     Route(
         "Merged pipelines", _WRITES, "server.dispatch.batched.merger.Merger.may_gain", _NO, shards=3, nodes=3, clients=1
     ),
-    Route("Unconfirmed reads", "get-100", "server.dispatch.batched.held.HeldReads.is_needed", _NO, nodes=3),
+    Route(
+        "Unconfirmed reads", "get-100", "server.dispatch.batched.unconfirmed.UnconfirmedReads.is_needed", _NO, nodes=3
+    ),
     Route("Local reads across shards", "mget-10", _BATCHED + "_read_across_shards", _returns(NOT_LOCAL), shards=3),
     Route(
         "Read groups",

@@ -166,7 +166,7 @@ class Gate:
         self._closure = None
         self._clients.set_slow_path(GATED, False)
         deferred, held, self._deferred, self._held = self._deferred, self._held, [], {}
-        for submit in deferred:  # first, so that held commands do not overtake blocked clients
+        for submit in deferred:  # first, so that throttled commands do not overtake blocked clients
             submit()
         for connection in held:
             connection.resume(HELD)

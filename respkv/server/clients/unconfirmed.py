@@ -1,4 +1,4 @@
-"""The replies to reads that a leader has executed without a lease (`respkv.server.dispatch.batched.held`)."""
+"""The replies to reads that a leader has executed without a lease (`respkv.server.dispatch.batched.unconfirmed`)."""
 
 from __future__ import annotations
 
@@ -46,6 +46,6 @@ class UnconfirmedReplies(QueuedReplies):
                 connection.writer.schedule_flush(connection)
 
 
-def has_held_reads(connection: Connection) -> bool:
+def has_unconfirmed_reads(connection: Connection) -> bool:
     queue = connection.reply_queue
     return bool(queue) and type(queue[0]) is UnconfirmedReplies

@@ -78,11 +78,17 @@ def entrance(call: Call, handle: ShardHandle, *, needs_log: bool = False) -> Ent
 
 
 def read_local(
-    handle: ShardHandle, spec: Spec, args: list[bytes], keys: Sequence[bytes] | None, now: float, is_held: bool = False
+    handle: ShardHandle,
+    spec: Spec,
+    args: list[bytes],
+    keys: Sequence[bytes] | None,
+    now: float,
+    is_unconfirmed: bool = False,
 ) -> Reply | LargeValue | NotLocal:
     """Executes a read on this node's replica, provided that it holds the leader lease at the monotonic time `now`.
 
-    With `is_held`, an up-to-date leader needs no lease. The caller must then hold the reply until it is confirmed.
+    With `is_unconfirmed`, an up-to-date leader needs no lease. The caller must then keep the reply until it is
+    confirmed.
 
     If the command's `keys` are given, `args` must be exactly as a client would send them. If `keys` is None, `args` may
     be prefixed with the client's database or ACL user, the read may publish `keymiss` notifications, and a GET of a
@@ -93,7 +99,7 @@ def read_local(
     error, and ColdRead.
     """
     machine = handle.state.reader
-    if machine is None or handle.leadership.lease.lease_until <= (NEVER if is_held else now):
+    if machine is None or handle.leadership.lease.lease_until <= (NEVER if is_unconfirmed else now):
         return NOT_LOCAL
     try:
         if keys is None and (large_value := machine.large_value(args)) is not None:
@@ -117,25 +123,25 @@ def watch_locally(handle: ShardHandle, operation: list[bytes]) -> list[Any] | No
     itself is always confirmed.
     """
     try:
-        found = read_local(handle, COMMANDS[b"WATCH"], operation, None, handle.clock.now(), is_held=True)
+        found = read_local(handle, COMMANDS[b"WATCH"], operation, None, handle.clock.now(), is_unconfirmed=True)
     except ColdRead:
         return None
     return found if type(found) is list else None
 
 
 def read_together(
-    reads: Sequence[tuple[ShardHandle, Spec, list[bytes]]], now: float, is_held: bool = False
+    reads: Sequence[tuple[ShardHandle, Spec, list[bytes]]], now: float, is_unconfirmed: bool = False
 ) -> list[Reply] | None:
     """Executes reads of plain keys, which are in their stored form, at one instant on this node's replicas.
 
     Returns None, having counted no lookups, if one fails or cannot be answered now, or the replies are large.
-    `is_held` is as for `read_local`.
+    `is_unconfirmed` is as for `read_local`.
     """
     replies: list[Reply] = []
     counted: dict[LookupCounts, tuple[int, int]] = {}
     for handle, spec, args in reads:
         machine = handle.state.reader
-        if machine is None or handle.leadership.lease.lease_until <= (NEVER if is_held else now):
+        if machine is None or handle.leadership.lease.lease_until <= (NEVER if is_unconfirmed else now):
             break
         counted.setdefault(machine.lookups, (machine.lookups.hits, machine.lookups.misses))
         try:

@@ -46,7 +46,7 @@ CROSS_SHARD_COUNTERS: Final = Counters[CrossShardStats](
     ),
     (
         "locked_seconds",
-        "Time for which two-phase commits held the shards that this node leads, other than shard 0.",
+        "Time for which two-phase commits reserved the shards that this node leads, other than shard 0.",
         lambda stats: round(stats.locked_s, 6),
     ),
 )

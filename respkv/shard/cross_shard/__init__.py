@@ -17,7 +17,7 @@ instead of preparing, and nothing is committed.
 A participant that hears no outcome asks shard 0 for the last round that committed with it.
 `docs/internals/cross-shard.md` lists the rules that make this safe.
 
-From its first request to a participant until that has settled, a round *holds* the shard: the shard's other writes
+From its first request to a participant until that has settled, a round *reserves* the shard: the shard's other writes
 wait, as do reads of the keys in the intent. Timeouts are counted in *ticks* of the node's timer, so that a stall of the
 local process does not count as the peer's silence.
 

@@ -23,7 +23,7 @@ class CrossShardStats:
     lock_waits: int = 0
     """The commands that had to wait for a round to release their shard or key."""
     locked_s: float = 0.0
-    """The total time for which rounds have held the shards that this node leads."""
+    """The total time for which rounds have reserved the shards that this node leads."""
 
     def reset(self) -> None:
         for counter in fields(self):

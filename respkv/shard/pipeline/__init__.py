@@ -6,7 +6,7 @@ and imports only those below it:
 
 - `forwarding` carries batches and reads to the leader.
 - `leading` executes and proposes them there, and `jobs` submits the node's own requests.
-- `reading`, `blocking` and `holding` keep what must wait: reads, blocked clients and costly work.
+- `reading`, `blocking` and `throttling` keep what must wait: reads, blocked clients and costly work.
 - `batching` collects writes, and has the states that a batch passes through.
 
 Beside the folders, `applier` applies committed entries, `traffic` counts commands, and `hooks` has the server's

@@ -10,7 +10,7 @@ import redis
 from respkv.server.clients.batches import CrossClientBatch
 from respkv.server.dispatch.cross_shard.spanning_scripts import LOCAL_EXECUTIONS_TO_FORGET
 from respkv.shard.cross_shard.messages import CoordinatorAlive, Executed, Outcome
-from respkv.shard.cross_shard.round import HOLD_S_MAX
+from respkv.shard.cross_shard.round import RESERVATION_S_MAX
 from respkv.shard.protocol.cross_shard import NEEDS_COORDINATOR
 from tests.scenarios.cluster.rounds import SET_ALL, Node
 from tests.sim.executions import ENDLESS
@@ -101,7 +101,7 @@ def test_a_script_may_hold_shards_beyond_the_cluster_timeout_while_it_makes_prog
     assert not client.socket.wait(1.5 * node.core.handles[0].batcher.timeout_s)
     assert client.reply() == b"250"
     client.send(["EVAL", script, 0, node.b, 10**9])
-    assert not client.socket.wait(HOLD_S_MAX)
+    assert not client.socket.wait(RESERVATION_S_MAX)
     assert "held several shards" in str(client.reply())
     assert node.client.get(node.b) == "250"
 

@@ -106,7 +106,7 @@ def test_a_node_that_has_lost_one_of_two_shards_answers_no_read_of_both():
             assert client.replies(len(commands))[-1][-1] == b"new"
 
 
-@finds("held_reads_overtaken")
+@finds("unconfirmed_reads_overtaken")
 def test_a_read_that_is_repeated_does_not_see_the_later_write_of_its_client():
     with Sim() as sim:
         news = depose(sim, "b")

@@ -210,7 +210,7 @@ def test_the_metric_counts_the_commands_of_each_user() -> None:
         assert counts() == {"app": 5}
 
 
-def test_held_reads_that_a_write_withdraws_are_counted_once() -> None:
+def test_unconfirmed_reads_that_a_write_withdraws_are_counted_once() -> None:
     with Sim() as sim:
         wire, user = sim.connect("a"), sim["a"].server.access.users[b"default"]
         counts = [user.commands]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from respkv.shard.pipeline.holding import turns
+from respkv.shard.pipeline.throttling import turns
 from respkv.shard.protocol.messages import FORWARD, READ
 from tests.bench.counts import counting
 from tests.sim.cluster import Sim

@@ -20,7 +20,7 @@ def leftovers(node: SimNode) -> list[str]:
         open_ones = {
             "batched": handle.batcher.callers,
             "queued": inflight.queue,
-            "held": inflight.held,
+            "held": inflight.throttled,
             "senders that wait for a turn": handle.turns._senders,
             "forwarded": inflight.forwards,
             "proposed": inflight.proposals,

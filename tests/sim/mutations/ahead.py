@@ -54,7 +54,7 @@ def _answer_at_once(proposer: Proposer, batches: list[Any]) -> None:
     proposal = proposer._inflight.proposals[proposer._group.log.last_index]
     proposal.batches = [batch for batch in proposal.batches if batch not in batches]
     proposer._inflight.unlogged += batches
-    proposer.unlogged._held.update(dict.fromkeys(batches, _Condition(None, 0)))
+    proposer.unlogged._conditions.update(dict.fromkeys(batches, _Condition(None, 0)))
 
 
 @mutation("a write that has run ahead is answered before the entries that it saw", kinds=("counter",), **_FAILOVERS)

@@ -12,7 +12,7 @@ from respkv.raft.lease import Lease
 from respkv.raft.replication import Replicator
 from respkv.raft.timing import EXPIRED
 from respkv.server.dispatch import runner
-from respkv.server.dispatch.batched.held import HeldReads
+from respkv.server.dispatch.batched.unconfirmed import UnconfirmedReads
 from respkv.server.events.tracking import Tracking
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.leading.ahead import EntriesInFlight
@@ -47,7 +47,7 @@ def single_voter_without_lease(replace: Replace) -> None:
         return original(self, *args) if self._used else EXPIRED
 
 
-# --- held reads ---
+# --- unconfirmed reads ---
 
 
 @mutation("held replies are sent without a confirmation", seed=1, **PAUSED_LEADERS)
@@ -60,8 +60,8 @@ def held_replies_unconfirmed(replace: Replace) -> None:
 
 @mutation("a read shares the probe that was sent for an earlier one")
 def earlier_probe_shared(replace: Replace) -> None:
-    @wrap(replace, HeldReads, "_entry_for")
-    def entry_for(original: Any, self: HeldReads, *args: Any) -> Any:
+    @wrap(replace, UnconfirmedReads, "_entry_for")
+    def entry_for(original: Any, self: UnconfirmedReads, *args: Any) -> Any:
         self._newest = {handle: (handle.leadership.ticket, entry) for handle, (_, entry) in self._newest.items()}
         return original(self, *args)
 
@@ -73,14 +73,14 @@ def confirmed_in_a_later_term(replace: Replace) -> None:
 
 @mutation("reads of several shards are confirmed by one of them")
 def one_shard_confirms_all(replace: Replace) -> None:
-    @wrap(replace, HeldReads, "_entry_for")
-    def entry_for(original: Any, self: HeldReads, shards: Any, connection: Any) -> Any:
+    @wrap(replace, UnconfirmedReads, "_entry_for")
+    def entry_for(original: Any, self: UnconfirmedReads, shards: Any, connection: Any) -> Any:
         return original(self, shards[:1], connection)
 
 
-@mutation("a client's other commands do not withdraw its held reads, which may be repeated after them")
-def held_reads_overtaken(replace: Replace) -> None:
-    replace(runner, "has_held_reads", lambda connection: False)
+@mutation("a client's other commands do not withdraw its unconfirmed reads, which may be repeated after them")
+def unconfirmed_reads_overtaken(replace: Replace) -> None:
+    replace(runner, "has_unconfirmed_reads", lambda connection: False)
 
 
 @mutation("an invalidation that has overtaken the reply with the old value is not repeated")
@@ -153,7 +153,7 @@ def unconfirmed_reads_join_writes(replace: Replace) -> None:
 
 @mutation("a read-only round is confirmed by its forwarded batch, which was sent before the shards were held")
 def round_confirmed_by_its_batch(replace: Replace) -> None:
-    @wrap(replace, UnloggedBatches, "hold")
+    @wrap(replace, UnloggedBatches, "add")
     def hold(original: Any, self: UnloggedBatches, *args: Any, was_suspended: bool) -> None:
         original(self, *args, was_suspended=False)
 

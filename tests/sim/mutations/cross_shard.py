@@ -309,7 +309,7 @@ def read_current_at_start(replace: Replace) -> None:
 def read_round_without_confirmation(replace: Replace) -> None:
     @wrap(replace, Confirmations, "request")
     def request(original: Any, self: Confirmations, on_outcome: Any, *timeout_s: float) -> None:
-        if timeout_s:  # a held read
+        if timeout_s:  # an unconfirmed read
             original(self, on_outcome, *timeout_s)
         else:
             on_outcome(True)

@@ -1,4 +1,4 @@
-"""Planted bugs in the turns of costly commands (`respkv.shard.pipeline.holding.turns`)."""
+"""Planted bugs in the turns of costly commands (`respkv.shard.pipeline.throttling.turns`)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from respkv.server.clients.backlog import NodeBacklog
 from respkv.shard.pipeline.batching import splitting
 from respkv.shard.pipeline.batching.batcher import ClientBatch
 from respkv.shard.pipeline.forwarding.forward_client import ForwardClient
-from respkv.shard.pipeline.holding.turns import Turns
+from respkv.shard.pipeline.throttling.turns import Turns
 from tests.sim.mutations.planting import Replace, mutation, wrap
 from tests.sim.parameters import FAULTS
 
@@ -18,7 +18,7 @@ _SLOW_SENDERS: dict[str, Any] = {
 }  # fmt: skip
 
 
-@mutation("a cheap command overtakes the held commands of its connection", **_SLOW_SENDERS)
+@mutation("a cheap command overtakes the throttled commands of its connection", **_SLOW_SENDERS)
 def held_commands_overtaken(replace: Replace) -> None:
     @wrap(replace, Turns, "_take_waiting")
     def _(original: Any, self: Turns, batch: ClientBatch, behind: Any, *, is_new: bool) -> Any:
@@ -34,13 +34,13 @@ def rest_of_cut_batch_overtaken(replace: Replace) -> None:
 def dropped_command_applied(replace: Replace) -> None:
     @wrap(replace, Turns, "_drop_departed")
     def _(original: Any, self: Turns, has_progress: bool) -> None:
-        before = list(self._inflight.held)
+        before = list(self._inflight.throttled)
         original(self, has_progress)
-        for args in [args for batch in before if batch not in self._inflight.held for args in batch.commands[:1]]:
+        for args in [args for batch in before if batch not in self._inflight.throttled for args in batch.commands[:1]]:
             self._batcher.owner.submit(args, lambda _reply: None)
 
 
-@mutation("a connection continues with its backlog after its held commands were dropped")
+@mutation("a connection continues with its backlog after its throttled commands were dropped")
 def backlog_runs_after_drop(replace: Replace) -> None:
     replace(NodeBacklog, "drop_later_commands", lambda _self, _client: None)
 

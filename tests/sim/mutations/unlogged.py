@@ -19,7 +19,7 @@ def unlogged_without_confirmation(replace: Replace) -> None:
 
 @mutation("a forwarded batch confirms the leader although its sender has only queried the term")
 def queried_term_confirms(replace: Replace) -> None:
-    @wrap(replace, UnloggedBatches, "hold")
+    @wrap(replace, UnloggedBatches, "add")
     def hold(original: Any, self: UnloggedBatches, batches: list, *args: Any, **options: Any) -> None:
         for batch in batches:
             batch.origin = batch.origin and batch.origin._replace(is_own_term=True)

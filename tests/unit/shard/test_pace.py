@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.shard.pipeline.leading.pace import HOLD_MAX_S, TRUSTED, BatchPacer
+from respkv.shard.pipeline.leading.pace import DELAY_MAX_S, TRUSTED, BatchPacer
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ def test_a_batch_is_held_while_each_loop_iteration_adds_writes(batched: list[int
     found = []
     for count in batched:
         pace.poll(count)
-        found.append(pace.holds)
+        found.append(pace.delays)
     assert found == held
 
 
@@ -38,23 +38,23 @@ def test_clients_split_into_two_batches_are_merged_again() -> None:
     held = []
     for _ in range(2 * TRUSTED):
         pace.poll(25)
-        held.append(pace.holds)
-        if pace.holds:
+        held.append(pace.delays)
+        if pace.delays:
             break
     assert held == [False] * (len(held) - 1) + [True]
     assert len(held) <= TRUSTED + 1
     pace.poll(50)  # the second half has arrived
     pace.poll(50)
-    assert not pace.holds
+    assert not pace.delays
     pace.poll(0)
     pace.poll(25)
-    assert pace.holds
+    assert pace.delays
 
 
 def test_a_batch_is_released_after_the_maximum_delay() -> None:
     now = 7.0
     pace = BatchPacer(lambda: now)
     for count, after_s, holds in [(2, 0.0, True), (4, 0.9, True), (6, 1.0, False), (2, 1.1, True), (4, 2.0, True)]:
-        now = 7.0 + after_s * HOLD_MAX_S
+        now = 7.0 + after_s * DELAY_MAX_S
         pace.poll(count)
-        assert pace.holds is holds
+        assert pace.delays is holds

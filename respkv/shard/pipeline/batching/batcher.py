@@ -74,7 +74,7 @@ class ClientBatch(msgspec.Struct, eq=False):
     is_overdue: bool = False  # it has timed out, and stays in flight (`respkv.shard.pipeline.batching.overdue`)
     poppers: Collection[Caller] = ()  # the callers that have not been told of that, because they may have popped
     plain_sets: Sequence[PlainSets] = ()  # for `respkv.shard.pipeline.batching.splitting`
-    turn_s: float = 0.0  # its expected cost if it is a turn (`respkv.shard.pipeline.holding.turns`), and otherwise 0
+    turn_s: float = 0.0  # its expected cost if it is a turn (`respkv.shard.pipeline.throttling.turns`), and otherwise 0
     screened_with: int = -1  # `Costs.measurements` when it last needed no turn
 
     @property

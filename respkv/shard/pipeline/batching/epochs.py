@@ -35,7 +35,7 @@ class Screened(NamedTuple):
     """Queued batches, in their original order: those to propose now, those that must wait, and those to refuse."""
 
     ready: list[ClientBatch]
-    held: list[ClientBatch]
+    early: list[ClientBatch]
     outdated: list[ClientBatch]
 
 
@@ -62,8 +62,8 @@ class SlotEpochs:
     def screen(self, queue: list[ClientBatch]) -> Screened:
         """Classifies the leader's queued batches. The log must hold no unapplied entry that changes the slot epoch.
 
-        The internal operations of a held local batch are split off and become ready. A forwarded batch has a single
-        response, so it is held as a whole.
+        The internal operations of an early local batch are split off and become ready. A forwarded batch has a single
+        response, so it waits as a whole.
         """
         screened = Screened([], [], [])
         for batch in queue:
@@ -74,5 +74,5 @@ class SlotEpochs:
             else:
                 if (internal := batch.extract(NEVER_HELD)) is not None:
                     screened.ready.append(internal)
-                screened.held.append(batch)
+                screened.early.append(batch)
         return screened

@@ -16,16 +16,16 @@ A batch ends in one of three ways:
 
 In the table, the upper-case states (`Awaiting`) say where a forwarded batch can still learn its outcome: from the
 leader's RESPONSE, from the local LOG, or by a QUERY of other replicas
-(`respkv.shard.pipeline.forwarding.outcome_client`). A held batch is costly, and waits for its turn before it is queued
-(`respkv.shard.pipeline.holding.turns`).
+(`respkv.shard.pipeline.forwarding.outcome_client`). A throttled batch is costly, and waits for its turn before it is
+queued (`respkv.shard.pipeline.throttling.turns`).
 
 | state             | event                                             | next state                           |
 | ----------------- | ------------------------------------------------- | ------------------------------------ |
-| held              | it gets its turn                                  | queued                               |
+| throttled         | it gets its turn                                  | queued                               |
 |                   | deadline, or dropped                              | not applied                          |
 | queued            | executed and proposed                             | proposed                             |
 |                   | it changes nothing                                | see `respkv.shard.pipeline.leading.unlogged` |
-|                   | it turns out to be costly                         | held                                 |
+|                   | it turns out to be costly                         | throttled                            |
 |                   | sent by a node that follows its log               | RESPONSE_OR_LOG                      |
 |                   | sent by a node that does not                      | RESPONSE_OR_QUERY                    |
 |                   | deadline                                          | not applied                          |
@@ -140,8 +140,8 @@ _WITH_LOG: Final = tuple(_ON_LOG_LOST)
 _WITH_QUERY: Final = (Awaiting.RESPONSE_OR_QUERY, Awaiting.LOG_OR_QUERY, Awaiting.QUERY)
 
 
-class Held(NamedTuple):
-    """A held batch's sender, the search indexes that it waits for, the cost of its next turn, and when it was held."""
+class Throttled(NamedTuple):
+    """A throttled batch's sender, the search indexes that it waits for, the cost of its next turn, and its start."""
 
     sender: Any
     indexes: frozenset[bytes]
@@ -247,16 +247,17 @@ def _protect_next_leader(forward: ForwardedBatch) -> None:
 class InFlightBatches:
     """Holds the batches of one shard that have no outcome yet, and makes their transitions.
 
-    `screen` may hold commands of a new batch, and returns whether any are left (`respkv.shard.pipeline.holding.turns`).
-    `is_observed` returns whether writes cause invalidations or keyspace events, `new_deadline` the deadline of a
-    command that arrives now, and `timeout_s` its timeout. `on_unknown` gets each batch that is about to get `-TIMEOUT`.
+    `screen` may throttle commands of a new batch, and returns whether any are left
+    (`respkv.shard.pipeline.throttling.turns`). `is_observed` returns whether writes cause invalidations or keyspace
+    events, `new_deadline` the deadline of a command that arrives now, and `timeout_s` its timeout. `on_unknown` gets
+    each batch that is about to get `-TIMEOUT`.
 
     Attributes:
         queue: the batches that wait to be proposed or forwarded, oldest first.
-        held: the batches that wait for a turn. Those of each sender are in their order.
-        has_progress: set when the leader completes a batch or reports a delay while others are held.
+        throttled: the batches that wait for a turn. Those of each sender are in their order.
+        has_progress: set when the leader completes a batch or reports a delay while others are throttled.
         proposals: the entries that this node has proposed and not yet applied, by log index.
-        unlogged: the batches that have changed nothing since the last proposal, and whose replies are held.
+        unlogged: the batches that have changed nothing since the last proposal, and whose replies wait.
         forwards: the batches sent to the leader, by request number.
     """
 
@@ -274,7 +275,7 @@ class InFlightBatches:
         on_unknown: Callable[[ClientBatch], None] = lambda _batch: None,
     ) -> None:
         self.queue: list[ClientBatch] = []
-        self.held: dict[ClientBatch, Held] = {}
+        self.throttled: dict[ClientBatch, Throttled] = {}
         self.has_progress = False
         self._screen = screen
         self._new_deadline = new_deadline
@@ -306,9 +307,9 @@ class InFlightBatches:
         return any(forward.awaiting in _WITH_LOG for forward in self.forwards.values())
 
     def queued_or_proposed(self) -> list[ClientBatch]:
-        """Returns the batches without an outcome that are queued, held, unlogged or proposed by this node."""
+        """Returns the batches without an outcome that are queued, throttled, unlogged or proposed by this node."""
         proposed = (batch for proposal in self.proposals.values() for batch in proposal.batches)
-        return [*self.queue, *self.held, *proposed, *self.unlogged]
+        return [*self.queue, *self.throttled, *proposed, *self.unlogged]
 
     def is_under_way(self, batch: ClientBatch) -> bool:
         """Whether `batch` is queued, proposed or forwarded."""
@@ -319,8 +320,8 @@ class InFlightBatches:
         """Whether another batch may go to the leader of `term` while `in_flight` batches await their outcome.
 
         The first batch goes at once. Further ones, up to `IN_FLIGHT_MAX`, go only if at least as many bytes are waiting
-        as are in flight, because a Raft entry has a high fixed cost. Batches that are held or known to be slow count as
-        neither. `batched_bytes` is the size of the open batch.
+        as are in flight, because a Raft entry has a high fixed cost. Batches that are throttled or known to be slow
+        count as neither. `batched_bytes` is the size of the open batch.
         """
         if not (in_flight or self.proposals or self.forwards):
             return True
@@ -332,8 +333,8 @@ class InFlightBatches:
         for forward in self.forwards.values():
             if not forward.delays_later_writes or forward.batch.has_only((BLOCK_OP,)):  # it may well need no entry
                 slow += forward.batch.size
-        if self.held or self.unlogged:
-            slow += sum(map(_SIZE, (*self.held, *self.unlogged)))
+        if self.throttled or self.unlogged:
+            slow += sum(map(_SIZE, (*self.throttled, *self.unlogged)))
         return 2 * waiting >= self.pending_bytes + batched_bytes - slow
 
     def _older_in_flight(self, term: int) -> bool:
@@ -343,7 +344,7 @@ class InFlightBatches:
     # -- queued batches
 
     def add(self, batch: ClientBatch) -> None:
-        """Appends a new batch to the queue, or holds it."""
+        """Appends a new batch to the queue, or throttles it."""
         self.pending_bytes += batch.size
         if self._screen(batch):
             self._enqueue(batch)
@@ -351,7 +352,7 @@ class InFlightBatches:
             self._wake()
 
     def release(self, batch: ClientBatch) -> None:
-        """Appends a batch that was held to the queue."""
+        """Appends a batch that was throttled to the queue."""
         self._enqueue(batch)
         self._wake()
 
@@ -389,16 +390,16 @@ class InFlightBatches:
         `leads_in` is the term in which this node leads, or -1 if it does not.
         """
         self.queue, self.unlogged = self.unlogged + self.queue, []
-        for batch in [*self.queue, *self.held]:
+        for batch in [*self.queue, *self.throttled]:
             if batch.origin is not None and batch.origin.term != leads_in:
-                if self.held.pop(batch, None) is None:
+                if self.throttled.pop(batch, None) is None:
                     self.queue.remove(batch)
                 self._refuse(batch)
 
     def fail_queue(self, error: RespError) -> None:
-        """Fails all queued and held batches."""
-        queue = [*self.queue, *self.held]
-        self.queue, self.held = [], {}
+        """Fails all queued and throttled batches."""
+        queue = [*self.queue, *self.throttled]
+        self.queue, self.throttled = [], {}
         for batch in queue:
             self.fail(batch, error)
 
@@ -709,7 +710,7 @@ class InFlightBatches:
     def complete(self, batch: ClientBatch, replies: list[Any]) -> None:
         self.pending_bytes -= batch.size
         batch.applied(replies)
-        if self.held:
+        if self.throttled:
             self.has_progress = True
             self._wake()
 

@@ -2,7 +2,7 @@
 
 A batch may wait for its turn, for the disk or for a search index. The later commands of its senders wait with it, and
 all other commands overtake it. A client's node applies the rule before its queue
-(`respkv.shard.pipeline.holding.turns`), and the leader within its queue.
+(`respkv.shard.pipeline.throttling.turns`), and the leader within its queue.
 
 The leader cannot tell the clients of another node apart, so that node names the batches that each of its own may
 overtake (`MayOvertake`).

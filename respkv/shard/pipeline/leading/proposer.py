@@ -156,7 +156,7 @@ class Proposer:
         execution = self._execution
         is_dependent = machine.db.has_read_in_flight or execution.in_flight.have_served_clients
         index = self._group.log.last_index if is_dependent else 0
-        self.unlogged.hold(batches, index, was_suspended=execution.is_suspended)
+        self.unlogged.add(batches, index, was_suspended=execution.is_suspended)
         return True
 
     def _propose_changes(self, now_ms: int, origins: list[Origin], changes: Changes) -> tuple[int, Columns | None]:

@@ -1,7 +1,7 @@
 """Lets the leader answer batches that change nothing, such as a pop from an empty list, without a log entry.
 
 Such an *unlogged* batch is a read, and follows the rules for reads. `Machine.needs_entry` says which executions need an
-entry although they write no record. Later executions do not wait for the batch. Only its replies are held, until
+entry although they write no record. Later executions do not wait for the batch. Only its replies wait, until
 
 - the leader has a lease, or is confirmed as of the execution (`respkv.raft.confirmation`),
 - the entries in flight have committed, if it has read what one of them wrote, and
@@ -43,27 +43,27 @@ class _Condition(NamedTuple):
 
 
 class UnloggedBatches:
-    """Holds the replies of one shard's unlogged batches."""
+    """Keeps the replies of one shard's unlogged batches."""
 
     def __init__(self, group: Group, inflight: InFlightBatches, confirmations: Confirmations) -> None:
         self._group = group
         self._inflight = inflight
         self._confirmations = confirmations
-        self._held: dict[ClientBatch, _Condition] = {}
+        self._conditions: dict[ClientBatch, _Condition] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._held)
+        return bool(self._conditions)
 
-    def hold(self, batches: list[ClientBatch], index: int, *, was_suspended: bool) -> None:
-        """Holds batches that have just been executed, and that depend on the entries up to `index`.
+    def add(self, batches: list[ClientBatch], index: int, *, was_suspended: bool) -> None:
+        """Keeps batches that have just been executed, and that depend on the entries up to `index`.
 
         A forwarded batch confirms the leader only as of its sending. That is too early for a read-only round, which
-        needs an instant at which all its shards were held. Any round `was_suspended`.
+        needs an instant at which all its shards were reserved. Any round `was_suspended`.
         """
         group = self._group
         for batch in batches:
             is_given = not was_suspended and self._confirms_leader(batch)
-            self._held[batch] = _Condition(NEVER if is_given else group.ticket, index)
+            self._conditions[batch] = _Condition(NEVER if is_given else group.ticket, index)
         self._inflight.unlogged += batches
 
     def _confirms_leader(self, batch: ClientBatch) -> bool:
@@ -72,17 +72,17 @@ class UnloggedBatches:
 
     def reset(self) -> None:
         """Forgets the conditions of an earlier term, whose batches may be executed again."""
-        self._held.clear()
+        self._conditions.clear()
 
     def answer(self, committed: int) -> None:
-        """Delivers the replies that are safe, and asks for the confirmation of the others. Some must be held.
+        """Delivers the replies that are safe, and asks for the confirmation of the others. Some must be waiting.
 
         The clients of the entries up to `committed` must have their replies. Call it outside any execution, because a
         client that gets its reply may run further commands.
         """
-        held = self._held
-        confirmed = self._confirmations.confirm(self._group, max(held.values()).ticket)
-        safe = {batch for batch, (ticket, index) in held.items() if ticket < confirmed and index <= committed}
+        conditions = self._conditions
+        confirmed = self._confirmations.confirm(self._group, max(conditions.values()).ticket)
+        safe = {batch for batch, (ticket, index) in conditions.items() if ticket < confirmed and index <= committed}
         if safe:
             for batch in self._take_in_order(safe):
                 self._inflight.complete(batch, batch.replies)
@@ -91,12 +91,12 @@ class UnloggedBatches:
     def _join_last_proposal(self, confirmed: float) -> None:
         """Lets the batches that wait only for the entries in flight share their outcome, which may be a timeout."""
         unlogged, proposals = self._inflight.unlogged, self._inflight.proposals
-        while unlogged and proposals and self._held[unlogged[0]].ticket < confirmed:
+        while unlogged and proposals and self._conditions[unlogged[0]].ticket < confirmed:
             proposals[max(proposals)].batches.append(unlogged.pop(0))
 
     def _take_in_order(self, safe: set[ClientBatch]) -> list[ClientBatch]:
         """Removes and returns those of `safe` that are unanswered, and follow no other batch of their senders."""
-        inflight, held, self._held = self._inflight, self._held, {}
+        inflight, conditions, self._conditions = self._inflight, self._conditions, {}
         taken: list[ClientBatch] = []
         waiting: set[Any] = set()
         for batches in (*(proposal.batches for proposal in inflight.proposals.values()), inflight.unlogged):
@@ -107,8 +107,8 @@ class UnloggedBatches:
                     continue
                 kept.append(batch)
                 waiting |= batch.senders
-                if batch in held:
-                    self._held[batch] = held[batch]
+                if batch in conditions:
+                    self._conditions[batch] = conditions[batch]
             batches[:] = kept
         return taken
 

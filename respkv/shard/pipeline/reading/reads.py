@@ -19,7 +19,7 @@ leader limits the time and the size of each response, but not their sum. So a no
 contended or the replies are large. It also does so if the leader is near (`NEAR_S`).
 
 A read that is too slow becomes a batch, with its client's other reads, and waits for a turn
-(`respkv.shard.pipeline.holding.turns`). So do costly reads for which the budget, or a request to the leader, has no
+(`respkv.shard.pipeline.throttling.turns`). So do costly reads for which the budget, or a request to the leader, has no
 room. The leader hands a slow read back to the client's node for that, and likewise the reads that exceed its budget.
 
 A read keeps the slot epoch by which it was routed (`respkv.shard.pipeline.batching.epochs`), and shares a request or a
@@ -385,18 +385,18 @@ class Reads:
         mismatched = self._mismatched_epochs()
         reads, self.waiting = self.waiting, []
         unanswered: defaultdict[ReadResult, list[Read]] = defaultdict(list)
-        held_in: dict[Any, list[Read]] = {}  # by sender: the list that holds its unanswered reads
+        kept_in: dict[Any, list[Read]] = {}  # by sender: the list that holds its unanswered reads
         applied, now = machine.applied, self._batcher.now
         until = self._budget.until(began_at := now())
         for read in reads:
             sender = read.sender
-            if sender in held_in:
-                held_in[sender].append(read)
+            if sender in kept_in:
+                kept_in[sender].append(read)
                 continue
             if read.is_paced and read.caller.declines(read.token):
                 result = ReadResult.TAKEN_BACK
             elif read.slot_epoch in mismatched:
-                result = self._refuse_or_hold(read)
+                result = self._refuse_or_keep(read)
             elif read.ticket >= confirmed or read.deferred_at == applied or self._is_cold(read):
                 result = ReadResult.DEFERRED
             elif now() > until:
@@ -404,8 +404,8 @@ class Reads:
             else:
                 result = self._answer(read, machine)
             if result is not ReadResult.HANDLED:
-                held_in[sender] = unanswered[result]
-                held_in[sender].append(read)
+                kept_in[sender] = unanswered[result]
+                kept_in[sender].append(read)
         self._budget.left_s -= now() - began_at
         if unanswered:
             self.waiting[:0] = unanswered[ReadResult.DEFERRED]
@@ -434,7 +434,7 @@ class Reads:
         """Returns the slot epochs of the waiting reads that must not be served now."""
         return {epoch for epoch in set(map(_SLOT_EPOCH, self.waiting)) if not self._epochs.is_current(epoch)}
 
-    def _refuse_or_hold(self, read: Read) -> ReadResult:
+    def _refuse_or_keep(self, read: Read) -> ReadResult:
         if not self._epochs.is_outdated(read.slot_epoch):
             return ReadResult.DEFERRED
         read.answer(outdated_routing())

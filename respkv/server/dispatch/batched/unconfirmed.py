@@ -1,14 +1,14 @@
-"""Lets a leader without a lease answer reads on the batched route, and holds their replies until it is confirmed.
+"""Lets a leader without a lease execute reads on the batched route. They are *unconfirmed* until their reply is sent.
 
 A read is executed on arrival, exactly as under a lease, and its reply is sent once a majority has confirmed the leader
 of each shard that it has used (`respkv.raft.confirmation`). Reading before confirming also proves that this node led
 all those shards at the instant of the read.
 
-Held replies are *withdrawn* if a confirmation fails: they are discarded, and the commands run again as pending reads.
-A repeated read must not see its client's later commands. So only further held reads may follow them, and any other
-command withdraws them first, which costs less than waiting for the confirmation.
+The replies are *withdrawn* if a confirmation fails: they are discarded, and the commands run again as pending reads.
+A repeated read must not see its client's later commands. So only further unconfirmed reads may follow them, and any
+other command withdraws them first, which costs less than waiting for the confirmation.
 
-The reads of a client with CLIENT TRACKING are never held. An invalidation that is redirected to another connection
+The reads of a client with CLIENT TRACKING take another route. An invalidation that is redirected to another connection
 could overtake the old value.
 """
 
@@ -32,12 +32,12 @@ from respkv.server.metrics.stats import Stats
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import finish
 
-COMMANDS_MAX: Final = 1024  # with this many held reads, a client's next ones wait
-PATIENCE_S: Final = 0.3  # held reads have no deadline of their own, so after this long they become pending reads
+COMMANDS_MAX: Final = 1024  # with this many unconfirmed reads, a client's next ones wait
+PATIENCE_S: Final = 0.3  # unconfirmed reads have no deadline of their own, so after this long they become pending reads
 
 
-class HeldReads:
-    """Holds the replies of all connections of a node."""
+class UnconfirmedReads:
+    """Keeps the replies of all connections of a node."""
 
     def __init__(self, route: BatchedRoute, stats: Stats) -> None:
         self._route = route
@@ -52,7 +52,7 @@ class HeldReads:
                 return True
         return False
 
-    def hold_each(
+    def confirm_each(
         self,
         connections: list[Connection],
         resolved: list[KeyedCommand],
@@ -60,7 +60,7 @@ class HeldReads:
         replies: list[bytes | None],
         now: float,
     ) -> None:
-        """Holds the reply to one read of each of several idle clients, and empties it in `replies`.
+        """Keeps the reply to one read of each of several idle clients, and empties it in `replies`.
 
         It leaves those that a lease has covered at `now`.
         """
@@ -79,9 +79,9 @@ class HeldReads:
     def read_pipeline(
         self, connection: Connection, resolved: list[Any], commands: list[list[bytes]], now: float, until: float
     ) -> int | None:
-        """Executes a burst of reads until the deadline `until`, and holds their replies. Returns how many it has taken.
+        """Executes a burst of reads until the deadline `until`, and keeps their replies. Returns how many it has taken.
 
-        That is 0 if the client has too many held already, and None if the burst needs another route.
+        That is 0 if the client has too many unconfirmed already, and None if the burst needs another route.
         """
         if connection.has_withdrawn_reads or connection.session.tracker is not None:
             connection.has_withdrawn_reads = False
@@ -90,10 +90,10 @@ class HeldReads:
             if command is None or not command.spec.is_readonly or command.may_block:
                 return None
         if queue := connection.reply_queue:
-            held = [entry.of[connection] for entry in queue if type(entry) is UnconfirmedReplies]
-            if len(held) < len(queue):
+            unconfirmed = [entry.of[connection] for entry in queue if type(entry) is UnconfirmedReplies]
+            if len(unconfirmed) < len(queue):
                 return None
-            if _is_full(held):
+            if _is_full(unconfirmed):
                 return 0
         if (only := self._router.only_handle) is not None:
             shards = [only] if NEVER < only.leadership.lease.lease_until <= now else []
@@ -102,7 +102,7 @@ class HeldReads:
         if not shards:
             return None
         replies: list[Any] = self._route.read(
-            repeat(connection), resolved, commands, now, until, in_order=True, is_held=True
+            repeat(connection), resolved, commands, now, until, in_order=True, is_unconfirmed=True
         )
         if not replies:
             return None
@@ -154,7 +154,7 @@ class HeldReads:
                 connection.flow.pause(BUSY)
 
     def withdraw(self, connection: Connection) -> list[list[bytes]]:
-        """Discards a client's held replies from the first unconfirmed one on, and returns their commands."""
+        """Discards a client's replies from the first unconfirmed one on, and returns their commands."""
         commands: list[list[bytes]] = []
         queue, counts = connection.reply_queue, self._stats.batched
         for entry in list(queue):
@@ -169,11 +169,11 @@ class HeldReads:
         return commands
 
 
-def _is_full(held: Collection[tuple[bytes, list[list[bytes]]]]) -> bool:
-    """Whether a client with these held replies must wait for them before it reads more."""
-    replies, commands = zip(*held, strict=True)
+def _is_full(unconfirmed: Collection[tuple[bytes, list[list[bytes]]]]) -> bool:
+    """Whether a client with these unconfirmed replies must wait for them before it reads more."""
+    replies, commands = zip(*unconfirmed, strict=True)
     return (
-        len(held) >= ENTRIES_MAX // 2
+        len(unconfirmed) >= ENTRIES_MAX // 2
         or sum(map(len, commands)) >= COMMANDS_MAX
         or sum(map(len, replies)) >= REPLY_BYTES_MAX
     )

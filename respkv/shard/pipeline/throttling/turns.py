@@ -1,12 +1,12 @@
-"""Holds costly work on its client's node, and lets it into a shard's queue one turn at a time.
+"""Throttles costly work on its client's node, and lets it into a shard's queue one turn at a time.
 
-A sender's commands are *held* if they are costly (`respkv.shard.overload`), write to a search index that is behind
-(`respkv.shard.pipeline.holding.throttle`), or follow held ones or many unread replies. Other senders overtake them. A
-held batch has one sender, and follows all commands of that sender that are queued or in flight.
+A sender's commands are *throttled* if they are costly (`respkv.shard.overload`), write to a search index that is behind
+(`respkv.shard.pipeline.throttling.throttle`), or follow throttled ones or many unread replies. Other senders overtake
+them. A throttled batch has one sender, and follows all commands of that sender that are queued or in flight.
 
-A turn takes about as many held commands as one execution has time for. Each node has one turn in flight, so the
-leader's queue stays short, and the node that first learns of a client's departure can still drop its commands. Held
-commands do not time out while the shard, or the index that they wait for, makes progress.
+A turn takes about as many throttled commands as one execution has time for. Each node has one turn in flight, so the
+leader's queue stays short, and the node that first learns of a client's departure can still drop its commands.
+Throttled commands do not time out while the shard, or the index that they wait for, makes progress.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from respkv.shard.pipeline.batching import overtaking, splitting
 from respkv.shard.pipeline.batching.backlog import Backlog
 from respkv.shard.pipeline.batching.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.batching.epochs import NEVER_HELD
-from respkv.shard.pipeline.batching.inflight import Held, InFlightBatches
+from respkv.shard.pipeline.batching.inflight import InFlightBatches, Throttled
 from respkv.shard.pipeline.batching.splitting import Item
-from respkv.shard.pipeline.holding.throttle import IndexThrottle
+from respkv.shard.pipeline.throttling.throttle import IndexThrottle
 from respkv.shard.protocol.operations import OPERATIONS, TRANSACTIONS, can_read, keys_of
 from respkv.shard.protocol.runs import command_of, count_commands
 from respkv.shard.state.scripts import runs_scripts
@@ -53,7 +53,7 @@ def _returns_data(batch: ClientBatch) -> bool:
 
 
 class Turns:
-    """Moves one shard's batches into and out of `InFlightBatches.held`.
+    """Moves one shard's batches into and out of `InFlightBatches.throttled`.
 
     `is_under_way` returns whether a batch is queued, executing, proposed or forwarded.
     """
@@ -75,9 +75,11 @@ class Turns:
         self._is_under_way = is_under_way
         self._line = Line(budget.now, budget.stats)
         self._turn: ClientBatch | None = None
-        self._awaited: dict[ClientBatch, set[Any]] = {}  # batches under way, with the senders that are held meanwhile
-        self._senders: set[Any] = set()  # whose next commands must be held
-        self._congested: set[Any] = set()  # whose queued commands `advance` must hold
+        self._awaited: dict[
+            ClientBatch, set[Any]
+        ] = {}  # batches under way, with the senders that are throttled meanwhile
+        self._senders: set[Any] = set()  # whose next commands must be throttled
+        self._congested: set[Any] = set()  # whose queued commands `advance` must throttle
         self._notify_at = 0.0
         self._leader: tuple[str, int] | None = None  # at the last tick
 
@@ -85,18 +87,18 @@ class Turns:
     def turn_s_max(self) -> float:
         return _TURN_SHARE * self._batcher.tunables.slow_run_s
 
-    # -- holding
+    # -- throttling
 
     def screen(self, batch: ClientBatch) -> bool:
-        """Holds those commands of a new batch that have to wait. Returns whether any are left for the queue."""
+        """Throttles those commands of a new batch that have to wait. Returns whether any are left for the queue."""
         if not (self.throttle.applies_to(batch) or self._senders or self._budget.is_contended):
             return True
         parts = self._take_waiting(batch, self._senders, is_new=True)
-        self._inflight.held.update(parts)
+        self._inflight.throttled.update(parts)
         return batch not in parts and bool(batch.callers)
 
     def await_outcome(self, batch: ClientBatch) -> None:
-        """Holds the later commands of the senders of a delayed batch, which would block the queue."""
+        """Throttles the later commands of the senders of a delayed batch, which would block the queue."""
         if batch not in self._awaited:
             self._inflight.close(self._batcher)
             self._awaited[batch] = senders = batch.senders
@@ -104,31 +106,31 @@ class Turns:
             self._screen_queue(set(senders))
 
     def await_reader(self, sender: Any) -> None:
-        """Holds the queued commands of a client that is far behind with its replies, so that they add no more."""
+        """Throttles the queued commands of a client that is far behind with its replies, so that they add no more."""
         self._congested.add(sender)
         self._budget.note_contention()
 
     def _screen_queue(self, behind: set[Any]) -> None:
-        """Holds the queued commands that have turned out to be costly, and those of the senders `behind`."""
+        """Throttles the queued commands that have turned out to be costly, and those of the senders `behind`."""
         inflight, measurements = self._inflight, self._budget.costs.measurements
         if (inflight.proposals or inflight.forwards) and any(batch.is_retried for batch in inflight.queue):
             return  # later commands of its senders may be in flight, and return to the queue too
-        parts: dict[ClientBatch, Held] = {}
+        parts: dict[ClientBatch, Throttled] = {}
         for batch in inflight.queue.copy():
             if batch.origin is None and (behind or batch.screened_with != measurements):
                 taken = self._take_waiting(batch, behind, is_new=False)
-                behind.update(held.sender for held in taken.values())
+                behind.update(throttled.sender for throttled in taken.values())
                 parts.update(taken)
         if parts:
             inflight.queue = [batch for batch in inflight.queue if batch.callers and batch not in parts]
-            inflight.held = parts | inflight.held
+            inflight.throttled = parts | inflight.throttled
 
-    def _take_waiting(self, batch: ClientBatch, behind: set[Any], *, is_new: bool) -> dict[ClientBatch, Held]:
+    def _take_waiting(self, batch: ClientBatch, behind: set[Any], *, is_new: bool) -> dict[ClientBatch, Throttled]:
         """Moves the commands of each sender that has to wait to a batch of its own, which may be `batch` itself."""
         batch.screened_with = self._budget.costs.measurements
         if batch.origin is not None:
-            held = self._line_up(batch, batch.origin.node, batch.commands, behind, is_new=is_new)
-            return {} if held is None else {batch: held}
+            throttled = self._line_up(batch, batch.origin.node, batch.commands, behind, is_new=is_new)
+            return {} if throttled is None else {batch: throttled}
         if not (
             (behind and not batch.senders.isdisjoint(behind))
             or (is_new and self.throttle.applies_to(batch))
@@ -140,9 +142,9 @@ class Turns:
         for item in items:
             groups.setdefault(item.caller.sender_of(item.token), []).append(item)
         waiting = {
-            sender: held
+            sender: throttled
             for sender, group in groups.items()
-            if (held := self._line_up(batch, sender, [item.args for item in group], behind, is_new=is_new))
+            if (throttled := self._line_up(batch, sender, [item.args for item in group], behind, is_new=is_new))
         }
         if not waiting:
             return {}
@@ -153,7 +155,7 @@ class Turns:
 
     def _line_up(
         self, batch: ClientBatch, sender: Any, commands: list[list[bytes]], behind: set[Any], *, is_new: bool
-    ) -> Held | None:
+    ) -> Throttled | None:
         """Puts `sender` in line if its `commands` in `batch` have to wait, and returns what they wait for."""
         if sender == "" or (commands and all(args[0] in NEVER_HELD for args in commands)):  # the node's own work
             return None
@@ -164,12 +166,12 @@ class Turns:
         self._senders.add(sender)
         self._line.join(sender)
         cost_s = max([min(sum(costs) + CHEAP_S * len(costs), self.turn_s_max), *costs[:1]])
-        return Held(sender, indexes, cost_s, self._budget.now())
+        return Throttled(sender, indexes, cost_s, self._budget.now())
 
     # -- turns
 
     def advance(self) -> None:
-        """Holds what has turned out to be costly, and queues the next turn if the last one has its outcome."""
+        """Throttles what has turned out to be costly, and queues the next turn if the last one has its outcome."""
         if self._budget.is_contended:
             behind, self._congested = self._congested, set()
             self._screen_queue(behind)
@@ -188,61 +190,63 @@ class Turns:
         return any(self._is_under_way(batch) and not batch.awaits_disk for batch in (turn, *rest))
 
     def _review(self) -> _BySender:
-        """Brings the line up to date, and returns the held batches that wait only for a turn."""
-        held, line = self._inflight.held, self._line
+        """Brings the line up to date, and returns the throttled batches that wait only for a turn."""
+        throttled, line = self._inflight.throttled, self._line
         self._awaited = {batch: senders for batch, senders in self._awaited.items() if self._is_under_way(batch)}
         busy = set[Any]().union(*self._awaited.values())
-        senders = dict.fromkeys(each.sender for each in held.values())
+        senders = dict.fromkeys(each.sender for each in throttled.values())
         self._senders = busy.union(senders)
         line.since = {sender: since for sender, since in line.since.items() if sender in senders and sender not in busy}
-        line.work_since = min((each.since for each in held.values() if not each.indexes), default=inf)
+        line.work_since = min((each.since for each in throttled.values() if not each.indexes), default=inf)
         ready: _BySender = {}
-        for batch in self._split_held(self.throttle.waiting() | self._paused())[0]:
-            if (sender := held[batch].sender) not in busy:
+        for batch in self._split_throttled(self.throttle.waiting() | self._paused())[0]:
+            if (sender := throttled[batch].sender) not in busy:
                 ready.setdefault(sender, []).append(batch)
                 line.join(sender)
         return ready
 
-    def _split_held(self, waiting: set[ClientBatch]) -> tuple[Iterable[ClientBatch], Iterable[ClientBatch]]:
-        held = self._inflight.held
-        return overtaking.split(held, waiting.__contains__) if waiting else (held, ())
+    def _split_throttled(self, waiting: set[ClientBatch]) -> tuple[Iterable[ClientBatch], Iterable[ClientBatch]]:
+        throttled = self._inflight.throttled
+        return overtaking.split(throttled, waiting.__contains__) if waiting else (throttled, ())
 
     def _paused(self) -> set[ClientBatch]:
-        """Returns the held batches that wait for the end of CLIENT PAUSE, or for their client to consume replies."""
+        """Returns the throttled batches that wait for the end of CLIENT PAUSE, or for their client to read."""
         is_congested, are_writes_paused = self._backlog.is_congested, self._backlog.are_writes_paused()
         return {
             batch
-            for batch, held in self._inflight.held.items()
-            if (is_congested(held.sender) and _returns_data(batch))
+            for batch, throttled in self._inflight.throttled.items()
+            if (is_congested(throttled.sender) and _returns_data(batch))
             or (are_writes_paused and (batch.plain_sets or not all(map(can_read, batch.commands))))
         }
 
-    def _holds_more_than(self, limit_s: float) -> bool:
-        """Whether the held commands that are costly take longer than `limit_s` together."""
-        costs = (self._budget.costs.of(args) for batch in self._inflight.held for args in batch.commands)
+    def _throttles_more_than(self, limit_s: float) -> bool:
+        """Whether the throttled commands that are costly take longer than `limit_s` together."""
+        costs = (self._budget.costs.of(args) for batch in self._inflight.throttled for args in batch.commands)
         return any(total_s > limit_s for total_s in accumulate(costs))
 
     def _costs_of(self, ready: _BySender) -> dict[Any, float]:
-        return {sender: self._inflight.held[batches[0]].cost_s for sender, batches in ready.items()}
+        return {sender: self._inflight.throttled[batches[0]].cost_s for sender, batches in ready.items()}
 
     def _take_turn(self, ready: _BySender) -> ClientBatch:
-        """Removes the commands of the next turn from the held batches, and returns them as one batch."""
+        """Removes the commands of the next turn from the throttled batches, and returns them as one batch."""
         inflight, taken = self._inflight, list[ClientBatch]()
         cost_s = index_share = 0.0
         for batch in (each for sender in self._line.next_turn(self._costs_of(ready)) for each in ready[sender]):
-            held = inflight.held[batch]
-            if taken and (cost_s + held.cost_s > self.turn_s_max or index_share >= 1 or not _may_join(taken[0], batch)):
+            throttled = inflight.throttled[batch]
+            if taken and (
+                cost_s + throttled.cost_s > self.turn_s_max or index_share >= 1 or not _may_join(taken[0], batch)
+            ):
                 break
-            del inflight.held[batch]
-            self._line.serve(held.sender)
+            del inflight.throttled[batch]
+            self._line.serve(throttled.sender)
             taken.append(batch)
-            count, batch_s = self._charge_turn(batch, held.sender, self.turn_s_max - cost_s)
+            count, batch_s = self._charge_turn(batch, throttled.sender, self.turn_s_max - cost_s)
             cost_s += batch_s
             rest = splitting.cut(batch, count) if count < len(batch.sinks) else None
-            if held.indexes:
+            if throttled.indexes:
                 index_share += self.throttle.release(batch)
             if rest is not None:
-                inflight.held = {rest: held} | inflight.held
+                inflight.throttled = {rest: throttled} | inflight.throttled
                 break
         turn = splitting.join(taken)
         if cost_s - CHEAP_S * len(turn.sinks) >= self.turn_s_max / 2:  # assumed costs would never end contention
@@ -274,20 +278,20 @@ class Turns:
         has_same_leader, self._leader = leader is not None and leader == self._leader, leader
         if not self._senders:
             return
-        paused = set(self._split_held(self._paused())[1])
-        self._restart_waits(paused if has_same_leader else inflight.held, now)
+        paused = set(self._split_throttled(self._paused())[1])
+        self._restart_waits(paused if has_same_leader else inflight.throttled, now)
         self._drop_departed(has_progress)
-        if self._holds_more_than(self.turn_s_max):  # keeps the costs through a long turn or an election
+        if self._throttles_more_than(self.turn_s_max):  # keeps the costs through a long turn or an election
             self._budget.note_contention()
-        for_index = set(self._split_held(self.throttle.waiting())[1])
+        for_index = set(self._split_throttled(self.throttle.waiting())[1])
         has_indexed, is_notice_due = self.throttle.take_progress(), now >= self._notify_at
         if is_notice_due:
             self._notify_at = now + _NOTIFY_EVERY_S
-        for batch in list(inflight.held):
+        for batch in list(inflight.throttled):
             if has_indexed or batch in paused or (has_progress and batch not in for_index):
                 batch.deadline = max(batch.deadline, now + self._batcher.timeout_s)
             if batch.deadline <= now:
-                del inflight.held[batch]
+                del inflight.throttled[batch]
                 inflight.fail(batch, errors.indexing_behind() if batch in for_index else not_applied())
             elif is_notice_due:  # or a node that has forwarded it would report an unknown outcome
                 batch.callers[0].postpone()
@@ -295,9 +299,9 @@ class Turns:
 
     def _restart_waits(self, batches: Iterable[ClientBatch], now: float) -> None:
         """Forgets how long `batches` have waited, because it was not for other work and so shows no overload."""
-        held = self._inflight.held
+        throttled = self._inflight.throttled
         for batch in batches:
-            held[batch] = each = held[batch]._replace(since=now)
+            throttled[batch] = each = throttled[batch]._replace(since=now)
             self._line.since.pop(each.sender, None)
 
     def _drop_departed(self, has_progress: bool) -> None:
@@ -306,7 +310,7 @@ class Turns:
             self._line.observe(costs)
         departed = self._line.to_drop(costs, self._backlog.has_departed)
         in_turn = self._awaited.get(self._turn, ()) if self._turn and self._line.is_overloaded else ()
-        for sender in dict.fromkeys(held.sender for held in inflight.held.values()):
+        for sender in dict.fromkeys(throttled.sender for throttled in inflight.throttled.values()):
             # The last few senders are never in line, because they are in every turn.
             if (sender in in_turn or self._backlog.drops_commands(sender)) and self._backlog.has_departed(sender):
                 departed.append(sender)
@@ -314,15 +318,15 @@ class Turns:
             return
         inflight.close(self._batcher)  # it may have their later commands
         batches: _BySender = {sender: [] for sender in departed}
-        for batch, held in inflight.held.items():
-            batches.get(held.sender, []).append(batch)
+        for batch, throttled in inflight.throttled.items():
+            batches.get(throttled.sender, []).append(batch)
         stats = self._budget.stats
         dropped_max = stats.dropped + _DROPS_PER_TICK_MAX
         for sender, own in batches.items():
             if stats.dropped < dropped_max and all(_may_drop(args) for batch in own for args in batch.commands):
                 self._backlog.drop_later_commands(sender)
                 for batch in own:
-                    del inflight.held[batch]
+                    del inflight.throttled[batch]
                     stats.dropped += count_commands(batch.runs)
                     inflight.fail(batch, errors.dropped())
 

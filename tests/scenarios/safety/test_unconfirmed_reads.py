@@ -155,7 +155,7 @@ def test_each_read_of_a_client_needs_its_own_confirmation():
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_held_reads_stay_ahead_of_their_clients_later_commands_and_are_counted_once(is_replaced):
+def test_unconfirmed_reads_stay_ahead_of_their_clients_later_commands_and_are_counted_once(is_replaced):
     with Sim() as sim:
         client = sim.connect("a")
         assert client("SET key 1") == b"OK"
@@ -241,7 +241,7 @@ def test_a_pipeline_that_outlasts_its_time_slice_joins_the_line_without_waiting_
         assert client.replies(50) == [0] * 50
 
 
-def test_a_subscriber_continues_after_its_held_reads_were_withdrawn_ahead_of_a_message():
+def test_a_subscriber_continues_after_its_unconfirmed_reads_were_withdrawn_ahead_of_a_message():
     with Sim() as sim:
         client = sim.connect("a")
         client.raw("HELLO 3")

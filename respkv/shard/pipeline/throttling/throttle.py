@@ -1,11 +1,11 @@
 """Back-pressure from search indexes: finds the writes that add to a backlog which exceeds its limit.
 
-An *indexed write* is a command that may change a document of an index. While that index is behind, the write is held
-(`respkv.shard.pipeline.holding.turns`).
+An *indexed write* is a command that may change a document of an index. While that index is behind, the write is
+throttled (`respkv.shard.pipeline.throttling.turns`).
 
-Each node holds its own clients' batches, by the backlog of its own replica and by that of the leader, which reports it
-from twice the limit on. The leader cannot tell the clients of a forwarded batch apart, so it holds only the batches of
-nodes that do not understand the report. A held batch times out only if indexing makes no progress.
+Each node throttles its own clients' batches, by the backlog of its own replica and by that of the leader, which reports
+it from twice the limit on. The leader cannot tell the clients of a forwarded batch apart, so it throttles only the
+batches of nodes that do not understand the report. A throttled batch times out only if indexing makes no progress.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class IndexThrottle:
         self._state = state
         self._send = send
         self.is_active = False  # whether the batch that was screened last may have to wait
-        self._awaited: set[bytes] = set()  # the indexes that held batches write to
+        self._awaited: set[bytes] = set()  # the indexes that throttled batches write to
         self._released_at = 0.0
         self._least_backlog = inf  # since then
         self._forwarders: dict[str, None] = {}  # the nodes that have forwarded a batch while there was an index
@@ -104,7 +104,7 @@ class IndexThrottle:
         names = frozenset(each.name for each in written)
         if not self._awaited:
             self._released_at, self._least_backlog = self._batcher.now(), inf
-        # A local batch also waits its turn, so that new clients cannot starve those that are held.
+        # A local batch also waits its turn, so that new clients cannot starve those that are throttled.
         must_wait = any(each.size > 1 for each in written) or (batch.origin is None and bool(names & self._awaited))
         if must_wait:
             self._awaited |= names
@@ -127,8 +127,10 @@ class IndexThrottle:
         return bool(self._awaited)
 
     def waiting(self) -> set[ClientBatch]:
-        """Returns the held batches that write to an index that is still behind."""
-        written = {batch: held.indexes for batch, held in self._inflight.held.items() if held.indexes}
+        """Returns the throttled batches that write to an index that is still behind."""
+        written = {
+            batch: throttled.indexes for batch, throttled in self._inflight.throttled.items() if throttled.indexes
+        }
         self._awaited = set[bytes]().union(*written.values())
         if not written:
             return set()
@@ -149,7 +151,7 @@ class IndexThrottle:
         return added / _TURN_BACKLOG_MAX
 
     def take_progress(self) -> bool:
-        """Returns whether the backlogs that held batches wait for are smaller than at any call since the last turn."""
+        """Whether the backlogs that throttled batches wait for are smaller than at any call since the last turn."""
         backlog = sum(each.size for each in self._own_backlogs() + self._reported if each.name in self._awaited)
         has_progress, self._least_backlog = 0 < backlog < self._least_backlog, min(backlog, self._least_backlog)
         return has_progress

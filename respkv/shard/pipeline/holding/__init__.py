@@ -1,1 +1,0 @@
-"""Holds work back on its client's node: costly commands, and writes to a search index that is behind."""
