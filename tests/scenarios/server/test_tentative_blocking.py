@@ -47,6 +47,13 @@ def test_workers_are_queued_by_their_first_execution_in_their_order():
         assert len(forwards) == 1
 
 
+def test_a_single_write_does_not_overtake_a_stream_reader():
+    with Sim() as sim, sim.connect("a") as reader, sim.connect("a") as writer:
+        reader.send("XREAD BLOCK 1000 STREAMS events $")
+        writer.send("XADD events 1-1 f v")
+        assert reader.reply() == [[b"events", [[b"1-1", [b"f", b"v"]]]]]
+
+
 def test_the_timeout_counts_from_the_arrival():
     with Sim() as sim:
         late, began_at = sim.hold(FORWARDED), sim.world.now
