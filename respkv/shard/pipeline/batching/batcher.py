@@ -28,6 +28,7 @@ from respkv.system.clock import Clock
 
 TRANSFER_BYTES_PER_S = 8 << 20  # a batch's timeout grows by one second for this many bytes
 BATCH_COMMANDS_MAX = 2048  # each execution that ends within a batch divides it, in time proportional to its length
+UNCUT_READS_MAX = 32  # of a batch that cannot be cut; this many replies of 16 MiB are within a client's limit
 NO_OK = b"no reply is this object"  # the `ok` of a batch without plain SETs
 
 PlainSets = tuple[Caller, Sequence[int], list[list[bytes]]]
@@ -292,8 +293,9 @@ class Batcher:
     def set_all(self, caller: Caller, tokens: Sequence[int], commands: list[list[bytes]]) -> bytes:
         """Adds plain SETs, each with the corresponding token. Returns their provisional reply."""
         _, keys, values = zip(*commands, strict=True)
-        if self._sinks and max(map(len, values)) >= self.tunables.large_value_bytes:
-            self._close()  # a batch cannot be cut before a large value
+        # A batch cannot be cut before a large value. A short one stays whole, so that the log has the old value.
+        if len(self._sinks) > UNCUT_READS_MAX and max(map(len, values)) >= self.tunables.large_value_bytes:
+            self._close()
         if self.caller is not caller:
             self._join(caller)
         self._keys += keys
