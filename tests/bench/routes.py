@@ -55,6 +55,7 @@ _BATCHED = "server.dispatch.batched.route.BatchedRoute."
 _PLANNER = "server.dispatch.batched.planner.Planner."
 _NO = _returns(False)
 _WRITES = request_table.repeat("INCR %k:{n} ;", 16)
+_POPS = "LPUSH %k " + request_table.repeat("job{n}", 10) + request_table.repeat(" ; BRPOP %k 1", 10)
 _LONG_TRANSACTION = "MULTI ; " + request_table.repeat("SET %k:{n} v ;", 600) + " EXEC"
 
 ROUTES = (
@@ -71,6 +72,14 @@ ROUTES = (
     Route("Planned commands", "get-expire-1k", _PLANNER + "plan", _NO),
     Route(
         "Tentative blocking commands", "lpush-brpop", "server.dispatch.batched.blocking.BlockingCommands.submit", _NO
+    ),
+    Route(
+        "Consecutive blocking commands",
+        _POPS,
+        "server.dispatch.batched.blocking.CONSECUTIVE_MAX",
+        1,
+        nodes=3,
+        clients=1,
     ),
     Route("Planned transactions", "multi-incr-expire", _PLANNER + "_plan_transaction", _NO),
     Route("Transactions read at once", "multi-get-ttl", _PLANNER + "_read_at_once", _returns(None)),

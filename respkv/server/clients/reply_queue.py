@@ -18,8 +18,7 @@ class QueuedReplies(Caller):
     commands in bytes. A batch with the commands of several clients is in the queue of each.
 
     Attributes:
-        is_tentative: a client's last command in it may not end here, so its later commands must wait. That is a script
-            that may need another shard, or a blocking command.
+        is_tentative: a client's last command in it is a tentative one, for which its later commands must wait.
         pending_messages: the part of `pending` that only waits for other nodes to confirm messages.
     """
 

@@ -279,9 +279,9 @@ def client_unblock(call: Call, clients: ClientRegistry) -> Reply:
     if reason not in (b"TIMEOUT", b"ERROR"):
         raise errors.generic("CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
     client = clients.get(integer(args[2]))
-    if client is None or not client.session.blocked:
+    if client is None or (unblock := next(iter(client.session.blocked), client.session.unblock_tentative)) is None:
         return 0
-    client.session.blocked[0](reason == b"ERROR")
+    unblock(reason == b"ERROR")
     return 1
 
 

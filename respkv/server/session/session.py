@@ -35,7 +35,7 @@ class Session:
         "id", "is_tls", "is_unix", "known_masters", "last_args", "last_at", "late_batches", "lib_name", "lib_version",
         "local_address", "logged_in", "map_generation", "monitors", "name", "no_evict", "no_touch", "opened_generation",
         "protocol", "readonly", "received_bytes", "refused_generation", "replconf", "reply_mode", "sent_bytes",
-        "subscriptions", "tracker", "transaction", "user", "watched",
+        "subscriptions", "tracker", "transaction", "unblock_tentative", "user", "watched",
     )  # fmt: skip
 
     def __init__(self, *, cluster_view: bool, user: User, authenticated: bool, client_id: int | None = None) -> None:
@@ -59,6 +59,7 @@ class Session:
         self.known_masters: frozenset[str] | None = None
         # One callback per command that CLIENT UNBLOCK can end, oldest first. True ends the command with an error.
         self.blocked: list[Callable[[bool], None]] = []
+        self.unblock_tentative: Callable[[bool], None] | None = None  # for one that the leader may be about to queue
         self.reset(user=user, authenticated=authenticated)
 
     @property

@@ -1,5 +1,8 @@
 """A blocking command is an ordinary one until the leader has queued it, and then catches up on what it has missed."""
 
+import itertools
+import socket
+
 import pytest
 
 from respkv.control.migration.messages import CLOSE_GATE
@@ -52,6 +55,58 @@ def test_a_single_write_does_not_overtake_a_stream_reader():
         reader.send("XREAD BLOCK 1000 STREAMS events $")
         writer.send("XADD events 1-1 f v")
         assert reader.reply() == [[b"events", [[b"1-1", [b"f", b"v"]]]]]
+
+
+def test_a_single_worker_does_not_overtake_a_pipeline():
+    with Sim() as sim, sim.connect("a") as first, sim.connect("a") as second:
+        sim.call("a", "RPUSH jobs 1 2")
+        first.send("BLPOP jobs 0", "PING")
+        second.send("BLPOP jobs 0")
+        assert (first.reply()[1], second.reply()[1]) == (b"1", b"2")
+
+
+@pytest.mark.parametrize(("reason", "outcome"), [("TIMEOUT", None), ("ERROR", "UNBLOCKED")])
+def test_a_worker_can_be_unblocked_before_it_is_queued(reason, outcome):
+    with Sim() as sim, sim.connect("b") as worker, sim.connect("b") as other:
+        unblock = f"CLIENT UNBLOCK {worker('CLIENT ID')} {reason}"
+        worker.send("BRPOP jobs 0", "PING")
+        assert (other(unblock), worker.outcome(), worker.reply(), other(unblock)) == (1, outcome, b"PONG", 0)
+
+
+def test_no_reply_takes_the_place_of_a_pop_that_was_undone():
+    with Sim() as sim:
+        sim.connect("a").pipeline("RPUSH jobs 1", "RPUSH other 2")
+        commits = sim.hold(ACK)
+        worker = sim.send("b", "INCR n", "BRPOP jobs 0", "BLMOVE other mine LEFT LEFT 0")
+        sim.run(0.05)
+        worker.socket.shutdown(socket.SHUT_WR)
+        sim.run(0.05)
+        commits.release()
+        sim.run(0.5)
+        assert (worker.socket.recv(100), sim.call("a", "LRANGE jobs 0 -1")) == (b":1\r\n", [b"1"])
+
+
+def test_an_element_returns_if_its_client_leaves_while_the_next_pop_is_under_way():
+    with Sim() as sim:
+        sim.call("a", "RPUSH jobs 1")
+        sim.handle("b").batcher.is_cold = True  # each command gets its own batch
+        numbers = itertools.count()
+        late = sim.hold(FORWARD, sources="b", where=lambda _: next(numbers) > 0)
+        worker = sim.send("b", "BRPOP jobs 0", "BRPOP jobs 0")
+        sim.run_until(lambda: late.messages and sim.call("a", "LLEN jobs") == 0)
+        sim.run(0.1)
+        worker.socket.close()
+        sim.run(0.1)
+        late.release()
+        sim.run(0.5)
+        assert sim.call("a", "LRANGE jobs 0 -1") == [b"1"]
+
+
+def test_a_protocol_error_follows_the_replies():
+    with Sim() as sim, sim.connect("b") as worker:
+        sim.call("a", "RPUSH jobs 1")
+        worker.socket.sendall(b"BRPOP none 0.1\r\nBRPOP jobs 0.1\r\n*x\r\n")
+        assert [worker.outcome() for _ in range(3)] == [None, [b"jobs", b"1"], "ERR"]
 
 
 def test_the_timeout_counts_from_the_arrival():
