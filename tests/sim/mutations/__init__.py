@@ -25,6 +25,7 @@ from tests.sim.mutations import (  # noqa: F401 - they register bugs
     damage,
     degraded,
     direct_calls,
+    failover,
     forwarding,
     full_disk,
     gaps,

@@ -1,0 +1,51 @@
+"""Planted bugs in the detection of a failed leader, and in the election that follows."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from respkv.raft.elections import Elections
+from respkv.raft.timing import NEVER
+from respkv.shard.replica.replica import Replica
+from tests.sim.mutations.planting import Replace, mutation, wrap
+
+
+@mutation("followers wait for the election timeout although their leader is gone")
+def gone_leader_awaited(replace: Replace) -> None:
+    replace(Elections, "on_peer_gone", lambda _self, _name: None)
+
+
+@mutation("a follower votes at once although its leader, which seems gone, may have a lease")
+def lease_of_gone_leader_ignored(replace: Replace) -> None:
+    replace(Elections, "link_up", lambda self, name, **_: self._without_lease.add(name))
+
+
+@mutation("followers that hurry grant each other their pre-votes")
+def mutual_prevotes(replace: Replace) -> None:
+    replace(Elections, "_favors", lambda _self, _priority: True)
+
+
+@mutation("a follower that hurries campaigns before it has heard from a rival")
+def rival_not_awaited(replace: Replace) -> None:
+    replace(Elections, "_may_have_rival", lambda _self, _granted: False)
+
+
+@mutation("a follower hurries for a peer that is not its leader")
+def hurries_for_any_peer(replace: Replace) -> None:
+    @wrap(replace, Elections, "on_peer_gone")
+    def on_peer_gone(original: Any, self: Elections, _name: str) -> None:
+        original(self, self._core.leader_id)
+
+
+@mutation("a restarted follower hurries, although it does not know whether the last leader has a lease")
+def hurries_after_restart(replace: Replace) -> None:
+    @wrap(replace, Elections, "on_peer_gone")
+    def on_peer_gone(original: Any, self: Elections, name: str) -> None:
+        if self._core.leader_id is None:
+            self._gone_term, self.last_leader_contact = self._core.term, NEVER
+        original(self, name)
+
+
+@mutation("a new leader does not tell the nodes without a replica")
+def position_not_sent(replace: Replace) -> None:
+    replace(Replica, "_send_position", lambda _self: None)
