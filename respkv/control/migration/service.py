@@ -27,7 +27,7 @@ from respkv.keyspace.slots import slot_set
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
-from respkv.shard.handle import ShardHandle, announce_stall
+from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.mover import Mover, Phase
 from respkv.shard.replica.repair import Repair
 from respkv.shard.replica.replica import Replica
@@ -87,6 +87,7 @@ class Migrations(Service):
         transactions: TransactionCoordinator,
         stats: MigrationStats,
         wake: Callable[[], None],
+        announce_stall: Callable[[], None],
         clock: Clock,
         tunables: Tunables,
     ) -> None:
@@ -99,6 +100,7 @@ class Migrations(Service):
         self._gate = gate
         self._clock = clock
         self._wake_loop = wake
+        self._announce_stall = announce_stall
         self._coordinator = HandoverCoordinator(
             maps,
             handles,
@@ -137,7 +139,7 @@ class Migrations(Service):
                 handle,
                 self._target_handle,
                 self._wake_movers,
-                partial(announce_stall, self._handles),
+                self._announce_stall,
                 partial(self._repair_of, handle.shard),
             )
             for handle in self._handles[len(self._movers) :]

@@ -71,9 +71,15 @@ class IndexingTask:
         """Starts the task if there is work and it is not running."""
         machine = self._handle.state.writer
         if (self._task is None or self._task.done()) and machine is not None and _has_work(machine):
-            if machine.indexes.lacks_libraries:  # a query in place would wait for the import on the event loop
+            if self.is_importing:
                 self._announce_stall()
             self._task = asyncio.get_running_loop().create_task(self._run())
+
+    @property
+    def is_importing(self) -> bool:
+        """Whether an index needs a library that is not loaded yet. A query would wait for it on the event loop."""
+        machine = self._handle.state.writer
+        return machine is not None and machine.indexes.lacks_libraries
 
     def stop(self) -> None:
         """Abandons all work, because the storage engine is about to be closed."""

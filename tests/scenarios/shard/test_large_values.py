@@ -173,11 +173,15 @@ def test_replies_to_forwarded_reads_come_in_messages_of_bounded_size():
 def test_a_large_response_is_announced_before_it_is_encoded():
     with Sim(tunables=Tunables(slow_response_bytes=1000)) as sim:
         sim.call("a", [b"SET", b"log", bytes(2000)])
+        announced = sim.record(EXTEND_TIMEOUT, sources="a")
         client, peers = sim.send("b", "MGET log"), sim["a"].core.peers
 
         def queued():
-            return [each for each in peers.queued("b") if each[0] in {EXTEND_TIMEOUT, LATER, READ_DONE}]
+            return [each for each in peers.queued("b") if each[0] in {LATER, READ_DONE}]
 
         sent = [(message[0], is_large(message)) for message in sim.run_until(queued)]
-        assert sent == [(EXTEND_TIMEOUT, False), (LATER, False), (READ_DONE, True)]
+        assert sent == [(LATER, False), (READ_DONE, True)]
+        sim["a"].pause(0.05)
+        sim.run(0.04)
+        assert announced
         assert client.outcome() == [bytes(2000)]

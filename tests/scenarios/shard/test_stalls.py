@@ -11,8 +11,10 @@ from respkv.raft.messages import ACK, EXTEND_TIMEOUT, PREVOTE
 from respkv.resp.encoder import encode_commands
 from respkv.server.limits import stalls
 from respkv.shard.protocol.messages import READ_DONE
+from tests.sim import costs
 from tests.sim.cluster import Sim
 from tests.sim.executions import ENDLESS, slow_scripts
+from tests.sim.mutations import finds
 
 STALL_S = 2.0
 WORDS = [b"%d" % number for number in range(100)]
@@ -121,7 +123,7 @@ def test_a_node_announces_a_large_response_before_it_arrives(slow_request_bytes)
         sim.run(stalls.STALL_S)
         sim.hold(READ_DONE, targets="b")
         sim.send("b", [b"LRANGE", key, b"0", b"-1"])
-        sim.run(0.05)
+        sim.run(1)
         assert_leaders_survive_a_stall_of(sim, "b")
 
 
@@ -207,7 +209,7 @@ def test_the_reads_that_a_node_forwards_together_are_spread_over_loop_iterations
 
 def test_a_shorter_announcement_does_not_end_a_longer_one(sim) -> None:
     sim.act("a", sim["a"].server.stalls.announce)
-    sim.act("a", lambda: sim["a"].server.stalls.announce(1))
+    sim.act("a", lambda: sim.handle("a").attachment.announce_stall(1))
     sim.run(0.05)
     assert_leaders_survive_a_stall_of(sim, "a")
 
@@ -230,7 +232,7 @@ def test_the_leader_announces_that_it_decodes_a_large_forwarded_batch():
 
 def test_an_announced_stall_does_not_delay_the_election_after_its_leader_has_stepped_down():
     with Sim() as sim:
-        sim.act("a", sim["a"].server.stalls.announce)
+        sim.act("a", lambda: sim.handle("a").attachment.announce_stall(stalls.STALL_S))
         silence = sim.hold(ACK)
         sim.run_until("leader_lost")
         silence.discard()
@@ -255,7 +257,67 @@ def test_a_follower_that_announces_stalls_does_not_block_an_election(sim):
 
 def test_the_announcement_of_one_follower_does_not_excuse_the_silence_of_the_others():
     with Sim(nodes=5, replicas=5) as sim:
-        sim.act("b", sim["b"].server.stalls.announce)
+        sim.act("b", lambda: sim.handle("b").attachment.announce_stall(stalls.STALL_S))
         sim.kill("cde")
         sim.run(STALL_S)
         assert not sim.replica("a").group.leader
+
+
+# -- the end of a stall
+
+
+def assert_silent_leader_is_replaced_in_time(sim):
+    sim["a"].pause(STALL_S)
+    assert sim.send("b", ["SET", sim.keys_of_shard(0)[0], 1]).outcome(within_s=1.1) == b"OK"
+
+
+@finds("stall_outlives_its_work")
+def test_a_slow_command_that_has_ended_does_not_delay_a_silent_failover():
+    for cost_s, quiet_s in (0.012, 0.06), (1.5, 0.2):
+        with Sim() as sim:
+            costs.charge(sim.world, lambda spec, _args, cost_s=cost_s: cost_s * (spec.name == b"SUNIONSTORE"))
+            announced = sim.record(EXTEND_TIMEOUT, sources="a")
+            assert sim.call("a", "SUNIONSTORE all some") == 0
+            sim.run(quiet_s)
+            assert announced
+            assert_silent_leader_is_replaced_in_time(sim)
+
+
+def test_a_large_request_that_has_its_reply_does_not_delay_a_silent_failover(sim):
+    assert sim.call("a", [b"SADD", sim.keys_of_shard(0, 2)[1].encode(), *WORDS]) == len(WORDS)
+    sim.run(0.2)
+    assert_silent_leader_is_replaced_in_time(sim)
+
+
+@finds("stall_ends_within_a_chain")
+def test_an_announcement_lasts_through_a_chain_of_stalls():
+    with Sim(shards=2) as sim:
+        sim.act("a", sim["a"].server.stalls.announce)
+        for _ in range(2 * stalls.QUIET_TICKS):
+            sim["a"].pause(0.2)
+            sim.run(0.21)
+        assert_leaders_survive_a_stall_of(sim, "a")
+
+
+@finds("stall_ends_before_the_reply")
+def test_an_announcement_lasts_while_a_large_request_waits_for_its_reply():
+    with Sim(shards=2, tunables=Tunables(slow_arguments=50)) as sim:
+        sim.hold(READ_DONE)
+        sim.send("b", [b"SMISMEMBER", sim.keys_of_shard(0)[0].encode(), *WORDS])
+        sim.run(1)
+        assert_leaders_survive_a_stall_of(sim, "b")
+
+
+def test_an_announcement_lasts_while_a_large_batch_waits_for_its_commit():
+    with Sim(shards=2, tunables=Tunables(slow_response_bytes=300)) as sim:
+        sim.slow_disk("a", 2)
+        sim.send("b", [b"SADD", sim.keys_of_shard(0)[0].encode(), *WORDS])
+        sim.run(1)
+        assert_leaders_survive_a_stall_of(sim, "a")
+
+
+def test_slow_work_is_announced_again_right_after_a_withdrawal(sim):
+    sim.act("a", sim["a"].server.stalls.renew)
+    sim.run(0.2)
+    sim.act("a", sim["a"].server.stalls.renew)
+    assert_leaders_survive_a_stall_of(sim, "a")

@@ -6,6 +6,7 @@ from typing import Any
 
 from respkv.raft.elections import Elections
 from respkv.raft.timing import NEVER
+from respkv.server.limits import stalls
 from respkv.shard.replica.replica import Replica
 from tests.sim.mutations.planting import Replace, mutation, wrap
 
@@ -49,3 +50,18 @@ def hurries_after_restart(replace: Replace) -> None:
 @mutation("a new leader does not tell the nodes without a replica")
 def position_not_sent(replace: Replace) -> None:
     replace(Replica, "_send_position", lambda _self: None)
+
+
+@mutation("an announced stall outlives its work")
+def stall_outlives_its_work(replace: Replace) -> None:
+    replace(stalls.Stalls, "tick", lambda _self: None)
+
+
+@mutation("an announcement is withdrawn between two stalls")
+def stall_ends_within_a_chain(replace: Replace) -> None:
+    replace(stalls, "LATE_TICK_S", float("inf"))
+
+
+@mutation("an announcement is withdrawn while its request waits for a peer")
+def stall_ends_before_the_reply(replace: Replace) -> None:
+    replace(stalls.Stalls, "_has_large_work", lambda _self: False)

@@ -30,7 +30,7 @@ from respkv.shard.protocol.messages import (
 def test_a_failure_response_carries_no_parts_of_large_values(kind: type[Response], reported: tuple[Any, ...]) -> None:
     leadership, send = MagicMock(shard=0), MagicMock()
     leadership.leader.return_value = ("b", 3)
-    part = Forwarded(Responder(leadership, Backlog(), send, DEFAULT_TUNABLES), "c", kind, 7, 2)
+    part = Forwarded(Responder(leadership, Backlog(), send, DEFAULT_TUNABLES, MagicMock()), "c", kind, 7, 2)
     part.put(0, LargeBulk(5, [b"value"]))
     part.fail(b"", "error")  # type: ignore[arg-type]
     part.done()

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import repeat
 from typing import Any, NamedTuple
 
@@ -57,6 +57,7 @@ class Responder(NamedTuple):
     backlog: Backlog
     send: Send
     tunables: Tunables
+    announce_stall: Callable[[], None]
 
 
 class Forwarded(Caller):
@@ -156,7 +157,7 @@ class Forwarded(Caller):
             self._send_delay(DISK_WAIT)
 
     def _send_delay(self, value_bytes: int) -> None:
-        leadership, _, send, _ = self._responder
+        leadership, _, send, *_ = self._responder
         send(self._peer, Delayed(leadership.shard, self._request, value_bytes).wire())
 
     def _cut_at_overflow(self) -> None:
@@ -174,7 +175,7 @@ class Forwarded(Caller):
         types = set(map(type, self._values))
         if RespError in types and self._kind is ReadResponse:
             self._cut_at_overflow()
-        leadership, _, send, tunables = self._responder
+        leadership, _, send, tunables, announce_stall = self._responder
         shard, request, values = leadership.shard, self._request, self._values
         if self._costs:
             send(self._peer, Measured(shard, list(self._costs.items())).wire())
@@ -184,7 +185,7 @@ class Forwarded(Caller):
             parts = Parts(part for value in values if isinstance(value, LargeBulk) for part in value.parts)
             response = self._kind(shard, request, APPLIED, values, parts)
             if self.value_bytes - sum(map(len, parts)) >= tunables.slow_response_bytes:
-                leadership.extend_election_timeout()
+                announce_stall()
                 self._send_delay(self.value_bytes)
                 # Even empty `Parts` mark the message as large, so the link sends these notices before it encodes it.
                 send(self._peer, (*self._kind(shard, request, APPLIED, values).wire(), parts))

@@ -20,7 +20,6 @@ from respkv.raft.group import Group
 from respkv.shard.pipeline.batching.admission import Restriction
 from respkv.shard.pipeline.batching.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.batching.inflight import InFlightBatches
-from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S
 from respkv.shard.pipeline.leading.ahead import EntriesInFlight
 from respkv.shard.pipeline.leading.cold_batches import ColdBatches
 from respkv.shard.pipeline.reading.reads import LONG_WAIT_S
@@ -216,8 +215,6 @@ class Execution:
         elif self.state is State.AWAITS_SLICE:
             if machine.suspender.expects_stall:
                 self._announce_stall()
-            elif not self.is_slow:
-                self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
             self._slices += 1
             self._wake()
 
@@ -276,8 +273,6 @@ class Execution:
                 batches[0].fetch = fetch
         elif rules.extends_deadlines:
             self._fail_queue_if_busy()
-            if self.is_slow and self._batcher.now() >= self._notify_at:
-                self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
             self.postpone_waiting()
         elif any(batch.deadline <= self._batcher.now() for batch in self.batches):
             self._requeue()

@@ -222,7 +222,7 @@ def test_a_large_item_announces_a_stall_and_moves_whole():
     with MigrationSim(migration_slow_part_bytes=1 << 20) as sim:
         stalls, target = [], sim.machine(2).suspender
         bystander = sim.handle("a", 0)
-        bystander.attachment.announce_stall = lambda _seconds: stalls.append(target.expects_stall)
+        bystander.attachment.announce_stall = lambda seconds: seconds and stalls.append(target.expects_stall)
         sim([b"HSET", b"{g}h", b"f", bytes(2 << 20)])
         sim.migrate("g")
         assert stalls == [False, True]  # before the source reads it, and before the target on the same node stores it
