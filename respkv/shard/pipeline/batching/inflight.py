@@ -58,7 +58,7 @@ Exceptions to the retry:
 - It also does if a batch that had to follow it may have been applied, because a retry would reorder writes. A batch of
   reads that `is_repeatable` is retried even then.
 - A leader may answer only the first commands of a slow batch (`MayCut`). The others are queued again.
-- Scripts are not always retried, since they may have made the leader fail (`_protect_next_leader`).
+- Scripts are retried after only one failed leader, since they may be the cause (`_protect_next_leader`).
 - A batch that has timed out stays in flight as an *overdue* batch if a caller still needs its outcome, as for a pop
   (`respkv.shard.pipeline.batching.overdue`).
 
@@ -230,12 +230,11 @@ class Proposal(msgspec.Struct, eq=False):
 def _protect_next_leader(forward: ForwardedBatch) -> None:
     """Protects the next leader from scripts in a batch whose leader has failed.
 
-    A script may have made that leader hang, so scripts are replaced with errors and only the other commands are
-    retried. If the link broke as well, the leader's process probably ended; then the scripts are retried too, but only
-    once.
+    If this is the second one, a script may be the cause. The scripts are then replaced with errors, and only the other
+    commands are retried.
     """
     batch = forward.batch
-    if not forward.expects_response and not batch.has_retried_scripts:
+    if not batch.has_retried_scripts:
         batch.has_retried_scripts = True
         return
     error = errors.script_lost().text.encode()

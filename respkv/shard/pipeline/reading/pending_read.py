@@ -36,6 +36,7 @@ class Read:
     fetch: Fetch | None = None  # the last one for which it has waited
     is_paced: bool = False  # it was queued behind cold reads
     cold_attempts: int = 0
+    has_lost_leader: bool = False  # a leader may have failed while it had this read
     is_separate: bool = False  # it is forwarded without the reads of other clients
 
     def answer(self, value: Reply) -> None:

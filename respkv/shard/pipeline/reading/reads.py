@@ -655,16 +655,17 @@ class Reads:
     def recall(self, *, link_down: bool = False) -> None:
         """Requeues the forwarded reads after a leader change or a broken connection.
 
-        If the leader may have failed, the scripts among them get an error instead, because one of them may have made it
-        hang.
+        A script gets an error instead if this may be its second leader to fail, because it may be the cause.
         """
         while self.asked:
             asked = self.asked.popitem()[1]
-            may_have_hung = link_down or self._leadership.may_have_failed(asked.term)
+            may_have_failed = link_down or self._leadership.may_have_failed(asked.term)
             for index, read in enumerate(asked.reads):
-                if may_have_hung and read is not None and runs_scripts(read.args):
-                    read.answer(errors.script_lost())
-                    asked.reads[index] = None
+                if may_have_failed and read is not None and runs_scripts(read.args):
+                    if read.has_lost_leader:
+                        read.answer(errors.script_lost())
+                        asked.reads[index] = None
+                    read.has_lost_leader = True
             self._requeue(asked.reads)
 
     def tick(self, now: float, error: Callable[[], RespError] = errors.cluster_down) -> None:
