@@ -8,6 +8,7 @@ import redis
 from respkv.admin.client import parse_info
 from tests.scenarios.faults.sentinel import agreed_master, fail_over, master_of
 from tests.sim.cluster import Sim
+from tests.sim.mutations import finds
 from tests.sim.node import address_of
 from tests.sim.sockets import RedisConnection
 
@@ -136,3 +137,46 @@ def test_a_node_that_is_cut_off_refuses_a_manual_failover(sim):
 def test_a_manual_failover_needs_a_login_if_the_data_does(password, expected):
     with Sim(nodes=1, sentinel_port=26379, requirepass="data-secret", sentinel_password=password) as sim:
         assert str(fail_over(sim, "a", password)).startswith(expected)
+
+
+@finds("silent_master_stays")
+def test_a_frozen_master_is_replaced_within_a_second_and_for_good():
+    with Sim(sentinel_port=26379) as sim:
+        old = agreed_master(sim)
+        others = "abc".replace(old, "")
+        sim[old].pause(1.2)
+        sim.run(1)
+        (new,) = {master_of(sim, name) for name in others}
+        assert new in list(others)
+        sim.run(3)
+        assert agreed_master(sim) == new
+
+
+def test_a_master_that_has_announced_a_stall_stays(sim):
+    master = agreed_master(sim)
+    sim.act(master, sim[master].server.stalls.announce)
+    sim[master].pause(3)
+    sim.run(3.5)
+    assert agreed_master(sim) == master
+
+
+@finds("deaf_node_takes_over")
+def test_a_node_with_silent_links_does_not_displace_the_master():
+    with Sim(sentinel_port=26379) as sim:
+        master = agreed_master(sim)
+        for name in "abc".replace(master, ""):
+            for sources in (master, ""):
+                silence = sim.hold(sources=sources, targets=name)
+                sim.run(1.3)
+                silence.release()
+                sim.run(0.3)
+                assert agreed_master(sim) == master
+
+
+@pytest.mark.parametrize("asked", "bd", ids=["with a replica", "without one"])
+def test_the_cluster_view_names_the_successor_of_a_frozen_leader(asked):
+    with Sim(nodes=4) as sim:
+        sim["a"].pause(3)
+        sim.run(1.1)
+        with sim.connect(asked, cluster_view=True) as wire:
+            assert wire("CLUSTER SLOTS")[0][2][0] == address_of(sim.leader()).host.encode() != b"host-a"

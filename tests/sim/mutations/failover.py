@@ -7,6 +7,7 @@ from typing import Any
 from respkv.raft.elections import Elections
 from respkv.raft.timing import NEVER
 from respkv.server.limits import stalls
+from respkv.server.sentinel.selection import MasterSelection
 from respkv.shard.replica.replica import Replica
 from tests.sim.mutations.planting import Replace, mutation, wrap
 
@@ -65,3 +66,13 @@ def stall_ends_within_a_chain(replace: Replace) -> None:
 @mutation("an announcement is withdrawn while its request waits for a peer")
 def stall_ends_before_the_reply(replace: Replace) -> None:
     replace(stalls.Stalls, "_has_large_work", lambda _self: False)
+
+
+@mutation("Sentinel names a silent master until its link closes")
+def silent_master_stays(replace: Replace) -> None:
+    replace(MasterSelection, "set_silent", lambda _self, _peers: None)
+
+
+@mutation("a node that hears from nobody makes itself the Sentinel master")
+def deaf_node_takes_over(replace: Replace) -> None:
+    replace(MasterSelection, "set_silent", lambda self, peers: setattr(self, "_silent", set(peers)))
