@@ -34,7 +34,8 @@ BANK_EVERY = 2  # of the other trials, one whose seed is a multiple of this is a
 THINK_S = 0.01  # a client's mean pause; the test suite uses a longer one to save CPU time
 TRIAL_S = 45.0  # then the trial is verified, and the next one starts with a new cluster
 KILLS_PER_TRIAL = 20
-FAILOVER_GOAL_MS = 1500
+FAILOVER_GOAL_MS = 200
+SILENT_FAILOVER_GOAL_MS = 1500
 ROLLING_GOAL_MS = 500
 INSIDE = "CRASH_ISOLATED"
 
@@ -142,21 +143,24 @@ def faults() -> int:
 
 
 @app.command
-def failover(*, kills: int = 50, samples_file: Path | None = None) -> int:
-    """Measure how long clients of other nodes stall when a leader is killed: about 6 seconds per kill.
+def failover(*, kills: int = 50, freeze: bool = False, samples_file: Path | None = None) -> int:
+    """Measure how long clients of other nodes stall when a leader is killed: about 5 seconds per kill.
 
     Parameters
     ----------
+    freeze
+        Freeze the leader instead, shortly after a slow command. It is then as silent as a machine without power.
     samples_file
         Append the samples (in ms, one per line) to this file and report on all samples in it.
     """
     with _scratch() as directory:
-        samples, errors = measure.failover(directory / "cluster", kills)
+        samples, errors = measure.failover(directory / "cluster", kills, freezes=freeze)
     if samples_file is not None:
         with samples_file.open("a") as file:
             file.writelines(f"{sample}\n" for sample in samples)
         samples = [float(line) for line in samples_file.read_text().split()]
-    print(f"interruption: {measure.figures(samples)}, goal p99 {FAILOVER_GOAL_MS} ms; errors: {len(errors)}")
+    goal_ms = SILENT_FAILOVER_GOAL_MS if freeze else FAILOVER_GOAL_MS
+    print(f"interruption: {measure.figures(samples)}, goal p99 {goal_ms} ms; errors: {len(errors)}")
     return _print_errors(errors)
 
 

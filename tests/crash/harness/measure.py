@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import signal
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -21,7 +22,9 @@ from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wai
 
 # Respkv's defaults, not the small files and the long timeout of tests.
 DEFAULTS = {"JOURNAL_SEGMENT_BYTES": "64mb", "SEGMENT_BYTES": "128mb", "CLUSTER_TIMEOUT_MS": "4000"}
-AFTER_KILL_S = 2.5
+AFTER_FAILURE_S = 1.5
+SLOW_SCRIPT = "for i = 1, 5000 do redis.call('STRLEN', KEYS[1]) end"
+AFTER_SCRIPT_S = 0.3
 VALUE_BYTES = 64 << 10
 PIPELINE = 32
 SPAN_S = 8.0
@@ -86,8 +89,11 @@ def figures(samples: Sequence[float]) -> str:
     return ", ".join(parts) + f", max {max(samples):.1f} ms ({len(samples)} samples)"
 
 
-def failover(directory: Path, kills: int) -> tuple[list[float], list[str]]:
-    """Kills a leader `kills` times. Returns stalls in ms (per kill, affected shard and surviving node) and errors."""
+def failover(directory: Path, kills: int, *, freezes: bool = False) -> tuple[list[float], list[str]]:
+    """Kills a leader `kills` times. Returns stalls in ms (per kill, affected shard and surviving node) and errors.
+
+    With `freezes`, the leader is frozen instead, shortly after a slow command, and killed only once it is replaced.
+    """
     samples: list[float] = []
     errors: list[str] = []
     with running_cluster(directory, **DEFAULTS) as cluster:
@@ -99,11 +105,15 @@ def failover(directory: Path, kills: int) -> tuple[list[float], list[str]]:
             others = [node for node in cluster.nodes if node is not victim]
             probes = [Probe(node, f"{node.name}.{shard}", keys[shard]) for node in others for shard in led]
             with probing(probes):
-                killed = time.monotonic()
-                victim.kill()
-                time.sleep(AFTER_KILL_S)
-                wait_until(lambda: all(p.answers[-1][0] > killed for p in probes), "all probes are answered again")  # noqa: B023
-            samples += [probe.longest_gap_ms(killed, killed + AFTER_KILL_S) for probe in probes]
+                if freezes:
+                    victim.call("EVAL", SLOW_SCRIPT, "1", keys[led[0]])
+                    time.sleep(AFTER_SCRIPT_S)
+                failed = time.monotonic()
+                victim.signal(signal.SIGSTOP if freezes else signal.SIGKILL)
+                time.sleep(AFTER_FAILURE_S)
+                wait_until(lambda: all(p.answers[-1][0] > failed for p in probes), "all probes are answered again")  # noqa: B023
+            victim.kill()
+            samples += [probe.longest_gap_ms(failed, failed + AFTER_FAILURE_S) for probe in probes]
             errors += [text for probe in probes for _, text in probe.errors]
             victim.start()
             cluster.wait_ready()
