@@ -11,7 +11,8 @@ from redis.cluster import ClusterNode, RedisCluster
 
 from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from tests.crash.harness.writers import check, wait_for_progress, writing
-from tests.support.cluster import SHORT_TRANSFER_BACKOFF, STOP_S, TestCluster, running_cluster
+from tests.support.certificates import Authority
+from tests.support.cluster import NO_ELECTION_TIMEOUT, SHORT_TRANSFER_BACKOFF, STOP_S, TestCluster, running_cluster
 from tests.support.write_log import on_other_nodes
 
 
@@ -46,6 +47,16 @@ def test_kill_9_of_a_leader_with_the_shipped_settings_loses_no_acknowledged_writ
             wait_for_progress(writers)
         assert [writer.reconnects for writer in on_other_nodes(writers, leader)] == [0] * 4
         check(cluster, writers)
+
+
+@pytest.mark.parametrize("uses_tls", [False, pytest.param(True, marks=pytest.mark.campaign)], ids=["plaintext", "TLS"])
+def test_a_killed_leader_is_replaced_although_no_election_timeout_expires(tmp_path: Path, uses_tls: bool) -> None:
+    options = Authority(tmp_path).node_options() | {"TLS_CLUSTER": "yes"} if uses_tls else {}
+    with running_cluster(tmp_path / "cluster", **options, **NO_ELECTION_TIMEOUT) as cluster:
+        leader, follower = cluster.leader(0), cluster.followers(0)[0]
+        keys = [cluster.keys_of_shard(shard, 1)[0] for shard in range(3)]
+        leader.kill()
+        assert follower.call("MSET", *(word for key in keys for word in (key, "1")))
 
 
 def test_killing_all_nodes_under_writes_loses_nothing_acknowledged(cluster: TestCluster) -> None:

@@ -56,6 +56,8 @@ DEFAULT_OPTIONS = SMALL_FILES | {"CLUSTER_TIMEOUT_MS": "15000"}
 # For tests that expect each leader to stay where it is. By default, leadership follows busy clients and takes 10 s to
 # return, and a stall of half a second on a loaded machine causes an election.
 STABLE_LEADERS = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "2000", "CLUSTER_TIMEOUT_MS": "20000"}
+# A reply within `REPLY_S` has not waited for an election timeout.
+NO_ELECTION_TIMEOUT = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "60000", "CLUSTER_TIMEOUT_MS": "120000"}
 # Tunables for tests that restart nodes and then wait for leadership to return to them.
 SHORT_TRANSFER_BACKOFF = {"placement_backoff_s": 1.0, "placement_lasting_s": 1.0}
 # Tunables for tests in which no link may break. By default, a stall of 4 s closes a node's links.

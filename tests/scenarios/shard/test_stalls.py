@@ -275,7 +275,7 @@ def assert_silent_leader_is_replaced_in_time(sim):
 def test_a_slow_command_that_has_ended_does_not_delay_a_silent_failover():
     for cost_s, quiet_s in (0.012, 0.06), (1.5, 0.2):
         with Sim() as sim:
-            costs.charge(sim.world, lambda spec, _args, cost_s=cost_s: cost_s * (spec.name == b"SUNIONSTORE"))
+            costs.charge(sim.world, lambda spec, _args, cost_s=cost_s: cost_s * (spec.name == "sunionstore"))
             announced = sim.record(EXTEND_TIMEOUT, sources="a")
             assert sim.call("a", "SUNIONSTORE all some") == 0
             sim.run(quiet_s)
@@ -303,14 +303,18 @@ def test_an_announcement_lasts_through_a_chain_of_stalls():
 def test_an_announcement_lasts_while_a_large_request_waits_for_its_reply():
     with Sim(shards=2, tunables=Tunables(slow_arguments=50)) as sim:
         sim.hold(READ_DONE)
-        sim.send("b", [b"SMISMEMBER", sim.keys_of_shard(0)[0].encode(), *WORDS])
+        client, request = sim.connect("b"), encode_commands([[b"SMISMEMBER", sim.keys_of_shard(0)[0].encode(), *WORDS]])
+        client.socket.sendall(request[:-1])
+        sim.run(0.01)
+        client.socket.sendall(request[-1:])
         sim.run(1)
         assert_leaders_survive_a_stall_of(sim, "b")
 
 
 def test_an_announcement_lasts_while_a_large_batch_waits_for_its_commit():
     with Sim(shards=2, tunables=Tunables(slow_response_bytes=300)) as sim:
-        sim.slow_disk("a", 2)
+        for name in "abc":
+            sim.slow_disk(name, 2)
         sim.send("b", [b"SADD", sim.keys_of_shard(0)[0].encode(), *WORDS])
         sim.run(1)
         assert_leaders_survive_a_stall_of(sim, "a")
