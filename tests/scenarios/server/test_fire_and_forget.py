@@ -149,6 +149,8 @@ def test_a_script_that_is_lost_with_its_leader_takes_no_other_write_along(shards
         late = sim.hold_from(FORWARD, "c", "a")
         commits.release()
         sim.run(0.05)
+        for forward in sim.handle("c").inflight.forwards.values():
+            forward.batch.has_retried_scripts = True  # as after the failure of an earlier leader
         sim["a"].pause()
         late.release()
         sim.run(4)
