@@ -37,9 +37,12 @@ from respkv.server.auth.users import USERS_ACK, USERS_RECORD, SharedUsers
 from respkv.server.events import peer_messages
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
+from respkv.server.events.follow_ups import HeldReplies
 from respkv.server.events.gaps import GapDetector
 from respkv.server.events.notify import Notifier
+from respkv.server.events.numbering import MessageNumbering
 from respkv.server.events.pubsub import Messaging
+from respkv.server.events.replay import MessageReplay
 from respkv.server.events.sequences import PushSequences
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.identity.endpoints import ANNOUNCE, Endpoints
@@ -415,11 +418,16 @@ class EventComponents:
         self.notifier.configure("KEAmn")
         self.pause = Pause(self.peer_messages, lambda _: None, clock)
         self.feed.begin()
+        handles, messenger, others = [replica.handle], peers.messenger, Channels(outbox)
+        numbering = MessageNumbering(messenger, self.peer_messages, self.messaging, others, clock.now)
+        held = HeldReplies(handles, messenger)
+        replay = MessageReplay(handles, messenger, self.peer_messages, self.messaging, others, held)
         sequences = PushSequences(
             [replica.handle],
             peers.messenger,
             self.peer_messages,
             self.messaging,
+            replay,
             self.notifier,
             channels,
             self.tracking,
@@ -429,10 +437,14 @@ class EventComponents:
             [replica.handle],
             peers.messenger,
             self.peer_messages,
-            Channels(outbox),
+            others,
+            numbering,
+            replay,
             problem=lambda: None,
             on_term_ended=self.feed.on_term_ended,
+            delivers_events=self.notifier.delivers_events,
         )
+        peers.add(numbering, replay)
         peers.add(self.peer_messages, self.messaging, self.feed, self.notifier, sequences, gaps, self.pause)
 
     def _subscribe(self) -> None:

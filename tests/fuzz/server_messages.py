@@ -21,6 +21,7 @@ def server_message(rng: Random, requests: list[int]) -> Sequence[Any]:
     """Generates a message of any kind that another node's server could send, with `requests` in flight."""
     key, mark = some_bytes(rng, 9), rng.choice((b"", b"mark"))
     timing = Timing(rng.choice((b"get", b"function|load", key)), [b"GET", key], [(0, key)], rng.choice((0.001, 0.2)))
+    logged = msgspec.msgpack.encode([(rng.randrange(3), False, b"c", rng.choice((key, None)))])
     return rng.choice(
         (
             [peer_messages.PUBLISH, 0, 1, bool(rng.randrange(2)), b"c", some_bytes(rng)],
@@ -38,6 +39,12 @@ def server_message(rng: Random, requests: list[int]) -> Sequence[Any]:
             [peer_messages.TERM_NOTICE, 0, *rng.choices(range(3), k=3), *rng.choices((False, True), k=2)],
             [peer_messages.OWED_NOTICE, 0, rng.randrange(3), *rng.choices((False, True), k=2)],
             [peer_messages.DROPPED, 0],
+            [peer_messages.LOGGED_PUBLISH, 0, 1, False, b"c", key, *rng.choices(range(3), k=3)],
+            [peer_messages.REPLAY, 0, *rng.choices(range(3), k=4), [[*rng.choices(range(4), k=2), logged]]],
+            [peer_messages.PROGRESS, 0, *rng.choices(range(3), k=3)],
+            [peer_messages.REPLAYED, 0, rng.randrange(3)],
+            [peer_messages.LAST_MESSAGES, 0, rng.choice(("n2", "n3")), rng.randrange(9), [[9, False, b"c", key]]],
+            [peer_messages.MISSING_LINKS, 0, ["n3"]],
             [peer_messages.SCRIPT_READ, 0, mark, [key]],
             VictimScores(0, rng.choice(("allkeys-lru", "noeviction")), rng.choices(range(-9, 9), k=3)).wire(),
             [148, 0, [0, 0, "noeviction"], rng.randrange(9), [[9, 1], [9, 1], 5, rng.choice((None, -1))]],

@@ -2,12 +2,11 @@
 
 A *gap* is such a possible loss. The sender may be cut off or dead, so the subscribers' node must find out without it.
 
-**Published messages** go to all nodes, and each sender numbers them. The nodes exchange the highest number that they
-know of each sender. A node has a gap if it has not received that number, and the link that carried it is gone. PUBLISH
-succeeds only once a majority has the message (`respkv.server.events.pubsub`), so one of the node's peers knows of it.
+**Messages** are numbered (`respkv.server.events.numbering`), or are in a shard's log (`respkv.server.events.replay`).
+Those modules recover what they can, and report the rest.
 
-**A leader's messages and events** are known only to that leader. It sends a numbered `TermNotice` at the start and the
-end of its term, and on each new link. A node has a gap if a leader
+**Keyspace events** are known only to their leader. It sends a numbered `TermNotice` at the start and the end of its
+term, and on each new link. The subscribers of events have a gap, and all do if no replay covers the shard, if a leader
 - was elected without a transfer;
 - has stepped down before it had applied all its writes, which a transfer normally waits for;
 - has led while its link was down, or its link has closed before the end of its term was announced;
@@ -27,17 +26,15 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final
 
-import structlog
-
 from respkv.cluster.map import ClusterMap
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.server.clients.connection import Connection
-from respkv.server.events.channels import Channels
-from respkv.server.events.peer_messages import Dropped, MessageNumbers, OwedNotice, PeerMessages, TermNotice
+from respkv.server.events.channels import Channels, may_get_events
+from respkv.server.events.numbering import MessageNumbering
+from respkv.server.events.peer_messages import Dropped, OwedNotice, PeerMessages, TermNotice
+from respkv.server.events.replay import MessageReplay
 from respkv.shard.handle import ShardHandle
-
-log = structlog.get_logger()
 
 CUT_OFF_TICKS: Final = 10  # a node without contact disconnects its subscribers at this interval
 
@@ -46,10 +43,10 @@ class GapDetector(Service):
     """Detects this node's gaps, and tells the peers what they need to detect theirs.
 
     `problem` returns why the node is not ready, if it is not. `on_term_ended` is called with a shard and the node
-    that no longer leads it.
+    that no longer leads it. `delivers_events` returns whether this node has keyspace events enabled.
     """
 
-    messages = (MessageNumbers, TermNotice, OwedNotice, Dropped)
+    messages = (TermNotice, OwedNotice, Dropped)
 
     def __init__(
         self,
@@ -57,23 +54,25 @@ class GapDetector(Service):
         messenger: Messenger,
         peer_messages: PeerMessages,
         channels: Channels,
+        numbering: MessageNumbering,
+        replay: MessageReplay,
         *,
         problem: Callable[[], str | None],
         on_term_ended: Callable[[int, str], None],
+        delivers_events: Callable[[], bool],
     ) -> None:
         self._node = messenger.node
         self._handles = handles
         self._messenger = messenger
         self._peer_messages = peer_messages
         self._channels = channels
+        self._numbering = numbering
+        self._replay = replay
+        self._delivers_events = delivers_events
         self._problem = problem
         self._on_term_ended = on_term_ended
         self._members: set[str] = set()
         self._owning: set[int] = set()
-        self._known: dict[str, int] = {}  # by sender, the highest number that any node has reported
-        self._received: dict[str, int] = {}  # by sender, the number up to which nothing is missing or a gap was found
-        self._linked: set[str] = set()  # the peers that have sent their numbers on their current link
-        self._reported: dict[str, int] = {}
         self._terms: dict[tuple[str, int], int] = {}  # by node and shard, the terms that have not ended
         self._cut_short: set[int] = set()  # the shards whose leader's link has closed during its term
         self._failed_before: dict[int, int] = {}  # by shard: the gaps of earlier terms have been handled
@@ -87,9 +86,11 @@ class GapDetector(Service):
         self._members = set(cluster_map.node_ids) - {self._node}
         self._owning = {shard.id for shard in cluster_map.topology.owning_shards}
 
-    def _on_gap(self, reason: str) -> None:
-        if count := self._channels.disconnect_all():
-            log.warning("subscribers_disconnected", clients=count, reason=reason)
+    def _on_leaders_gap(self, shard: int, reason: str) -> None:
+        if not self._replay.covers(shard):
+            self._channels.disconnect(reason)
+        elif self._delivers_events():
+            self._channels.disconnect(reason, may_get_events)
 
     # -- as a sender
 
@@ -133,12 +134,7 @@ class GapDetector(Service):
             self._timed_out.remove(connection)
             self._count_owed(-1, has_gap=True)
 
-    def _numbers(self) -> dict[str, int]:
-        return self._known | {self._node: max(self._peer_messages.number, self._known.get(self._node, 0))}
-
     def link_up(self, peer: str) -> None:
-        self._check_number(peer, self._known.get(peer, 0))  # a new process does not know its predecessor's yet
-        self._messenger.send(peer, MessageNumbers(0, self._numbers()))
         if self._owed:
             self._messenger.send(peer, OwedNotice(0, 0, owes=True, has_gap=False))
         for (node, shard), term in self._terms.items():
@@ -147,48 +143,27 @@ class GapDetector(Service):
 
     # -- as a subscriber's node
 
-    def on_message(self, peer: str, number: int) -> None:
-        """Notes a numbered message."""
-        if peer in self._linked:
-            self._received[peer] = max(number, self._received.get(peer, 0))
-            self._known[peer] = max(number, self._known.get(peer, 0))
-
     def on_events(self, peer: str, shard: int) -> None:
         """Checks that the keyspace events which `peer` has sent are in log order. Call it before delivering them."""
         term = self._terms.get((peer, shard), 0)
         if term >= self._delivered_term.get(shard, 0):
             self._delivered_term[shard] = term
         elif term:
-            self._on_gap(f"the notifications of shard {shard} have arrived out of order from {peer}")
+            self._on_leaders_gap(shard, f"the notifications of shard {shard} have arrived out of order from {peer}")
 
-    def receive(self, peer: str, message: MessageNumbers | TermNotice | OwedNotice | Dropped) -> None:
+    def receive(self, peer: str, message: TermNotice | OwedNotice | Dropped) -> None:
         match message:
-            case MessageNumbers():
-                self._on_numbers(peer, message.numbers)
             case TermNotice():
                 self._on_notice(peer, message)
             case OwedNotice():
-                self.on_message(peer, message.number)
+                self._numbering.on_notice(peer, message.number)
                 self._on_owed(peer, message)
             case Dropped():
-                self._on_gap(f"{peer} has dropped a message, because its link is too slow")
-
-    def _on_numbers(self, peer: str, numbers: dict[str, int]) -> None:
-        for sender, number in numbers.items():
-            self._known[sender] = max(number, self._known.get(sender, 0))
-        self._peer_messages.continue_after(self._known.get(self._node, 0))
-        self._check_number(peer, numbers.get(peer, 0))
-        self._linked.add(peer)
-
-    def _check_number(self, sender: str, number: int) -> None:
-        """Checks that the messages of `sender` up to `number`, which can no longer arrive, have done so."""
-        if number > self._received.get(sender, 0):
-            self._received[sender] = number
-            self._on_gap(f"the link to {sender} has failed")
+                self._numbering.on_dropped(peer)
+                self._channels.disconnect(f"{peer} has dropped a message, because its link is too slow")
 
     def _on_notice(self, peer: str, notice: TermNotice) -> None:
-        if notice.number:
-            self.on_message(peer, notice.number)
+        self._numbering.on_notice(peer, notice.number)
         if notice.leads:
             self._terms[peer, notice.led_shard] = notice.term
         else:
@@ -199,7 +174,7 @@ class GapDetector(Service):
     def _on_owed(self, node: str, notice: OwedNotice) -> None:
         (self._owing.add if notice.owes else self._owing.discard)(node)
         if notice.has_gap:
-            self._on_gap(f"a transaction with a message has timed out on {node}")
+            self._channels.disconnect(f"a transaction with a message has timed out on {node}")
 
     def _matters(self, shard: int, term: int) -> bool:
         return shard in self._owning and term >= self._failed_before.get(shard, 0)
@@ -211,38 +186,34 @@ class GapDetector(Service):
         if notice.leads and (notice.has_gap or shard in self._cut_short):
             self._cut_short.discard(shard)
             self._failed_before[shard] = notice.term
-            is_failover = notice.has_gap and notice.number
-            self._on_gap(f"the {'leader' if is_failover else 'link to the leader'} of shard {shard} has failed")
+            failed = "leader" if notice.has_gap and notice.number else "link to the leader"
+            self._on_leaders_gap(shard, f"the {failed} of shard {shard} has failed")
+            self._replay.on_interrupted(shard)
         elif notice.has_gap:
-            self._on_gap(f"the leader of shard {shard} has stepped down with unfinished writes")
+            self._on_leaders_gap(shard, f"the leader of shard {shard} has stepped down with unfinished writes")
 
     def link_down(self, peer: str) -> None:
         """A leader's gap is handled when its shard has a successor, so that a crash disconnects subscribers once."""
-        self._linked.discard(peer)
         if peer in self._owing:
             self._owing.remove(peer)
-            self._on_gap(f"the link to {peer} has failed")
+            self._channels.disconnect(f"the link to {peer} has failed")
         for shard in [shard for node, shard in self._terms if node == peer]:
             term = self._terms.pop((peer, shard))
             if not self._matters(shard, term):
                 continue
             if any(each == shard and later > term for (_, each), later in self._terms.items()):
-                self._on_gap(f"the link to {peer} has failed")
+                self._on_leaders_gap(shard, f"the link to {peer} has failed")
             else:
                 self._cut_short.add(shard)
+                self._replay.on_interrupted(shard)
 
     def _check_contact(self) -> None:
         # An election or a catch-up loses nothing unnoticed while all nodes can send their notices.
         problem = None if self._members.issubset(self._messenger.peers) else self._problem()
         self._cut_off_ticks = 0 if problem is None else self._cut_off_ticks + 1
         if problem is not None and not self._cut_off_ticks % CUT_OFF_TICKS:
-            self._on_gap(problem)
+            self._channels.disconnect(problem)
 
     def tick(self) -> None:
-        if (numbers := self._numbers()) != self._reported:
-            self._reported = numbers
-            self._messenger.broadcast(MessageNumbers(0, numbers))
-        for sender in self._known.keys() - self._linked - {self._node}:
-            self._check_number(sender, self._known[sender])
         self._report_timeouts()
         self._check_contact()

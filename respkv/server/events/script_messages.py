@@ -13,7 +13,8 @@ from respkv.keyspace.db import Db
 from respkv.server.events.channels import Channels
 from respkv.server.events.follow_ups import FollowUp
 from respkv.server.events.pubsub import Messaging
-from respkv.server.events.sequences import Publication, PushSequences
+from respkv.server.events.replay import MessageReplay, Publication
+from respkv.server.events.sequences import PushSequences
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.steps import SplitEffects, step_args
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
@@ -23,10 +24,16 @@ class ScriptMessages:
     """Publishes the messages of the executions on this node."""
 
     def __init__(
-        self, channels: Channels, messaging: Messaging, sequences: PushSequences, coordinator: TransactionCoordinator
+        self,
+        channels: Channels,
+        messaging: Messaging,
+        replay: MessageReplay,
+        sequences: PushSequences,
+        coordinator: TransactionCoordinator,
     ) -> None:
         self._channels = channels
         self._messaging = messaging
+        self._replay = replay
         self._sequences = sequences
         self._coordinator = coordinator
         self._ranks = itertools.count()
@@ -44,6 +51,6 @@ class ScriptMessages:
             self._sequences.split(db, rank)
             if shard == COORDINATOR_SHARD and self._sequences.is_enabled:
                 self._coordinator.submit_to_participants(step_args(SplitEffects(rank)))
-        publication = Publication(self._messaging, rank, sharded, channel, payload, audience)
+        publication = Publication(self._replay, shard, rank, sharded, channel, payload, audience)
         db.when_applied(FollowUp(position, publication) if remote else publication)
         return audience

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from respkv.shard.pipeline.batching.inflight import InFlightBatches, Proposal
 from respkv.shard.pipeline.blocking.blocked import BlockedClients
-from respkv.shard.protocol.entry import Entry, columns_of, decode_entry, is_entry
+from respkv.shard.protocol.entry import MESSAGES_NODE, Entry, columns_of, decode_entry, is_entry
 from respkv.shard.protocol.large_values import ChunkedApplier, Offload
 from respkv.shard.protocol.legacy import is_legacy
 from respkv.shard.state import legacy
@@ -25,7 +25,7 @@ class Applier:
     """Applies one shard's entries on `node`.
 
     `offload` runs the writes of large entries on another thread, and `fatal` is called if one of them fails. For
-    `on_deliveries`, see `ServerHooks`.
+    `on_deliveries` and `on_term_applied`, see `ServerHooks`.
     """
 
     def __init__(
@@ -40,6 +40,7 @@ class Applier:
         offload: Offload,
         fatal: Callable[[BaseException], None],
         on_deliveries: Callable[[Sequence[Delivery]], None],
+        on_term_applied: Callable[[int, int], None],
     ) -> None:
         self._state = state
         self._node = node
@@ -48,6 +49,7 @@ class Applier:
         self._leads = leads
         self._wake = wake
         self._on_deliveries = on_deliveries
+        self._on_term_applied = on_term_applied
         self._chunked_applier = ChunkedApplier(offload, wake, fatal)
         self._term = 0  # of the last applied entry
         self._decoded: dict[int, tuple[bytes, Entry]] = {}
@@ -80,10 +82,11 @@ class Applier:
             known = cached is not None and cached[0] is command
             entry = cached[1] if cached is not None and known else decode_entry(command)
             machine.apply(index, term, entry.now_ms, columns_of(entry.writes))
+            self._keep_messages(index, term, entry)
             self._applied(entry, None)
         else:
             legacy.apply(machine, index, term, memoryview(command)[1:])
-        self._end_entry(term)
+        self._end_entry(index, term)
 
     def apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
         """Applies the next slice of a chunked entry, and returns whether the entry is now fully applied.
@@ -105,10 +108,18 @@ class Applier:
                 lambda: machine.apply_in_slices(index, term, entry.now_ms, columns, body, result)
             ):
                 return False
+            if result is None:
+                self._keep_messages(index, term, entry)
             self._applied(entry, self._inflight.proposal_at(index, term))
-        self._end_entry(term)
+        self._end_entry(index, term)
         self._wake()
         return True
+
+    def _keep_messages(self, index: int, term: int, entry: Entry) -> None:
+        """Keeps the messages of another node's entry, because this replica may have to replay them as its successor."""
+        if entry.origins and (last := entry.origins[-1]).node == MESSAGES_NODE:
+            assert self._state.writer is not None
+            self._state.writer.recent_messages.add(index, (index, term, last.replies), len(last.replies))
 
     def _applied(self, entry: Entry, proposal: Proposal | None) -> None:
         """Delivers the replies of an applied entry to the clients of this node that wait for them.
@@ -130,10 +141,11 @@ class Applier:
             self._blocked.applied(result)
             self._on_deliveries(result.deliveries)
 
-    def _end_entry(self, term: int) -> None:
+    def _end_entry(self, index: int, term: int) -> None:
         self._blocked.applying = -1
         if term > self._term:
             self._term = term
+            self._on_term_applied(index, term)
             self._inflight.resolve_older(term)
             if self._blocked and self._state.writer is not None:
                 self._blocked.register_again()

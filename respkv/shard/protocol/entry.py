@@ -8,7 +8,8 @@ An entry is a zero byte followed by the MessagePack array `[now_ms, origins, wri
   is empty if they were left out. An error may replace a large reply whose data can be read again
   (`respkv.shard.pipeline.leading.logged_replies`). `request` is the number that `node` gave the request. If the entry
   completes a blocking command such as BLPOP, `request` is instead the negated number of the blocked client. Clients in
-  XREAD are not listed.
+  XREAD are not listed. If the last origin has an empty `node`, it has the messages that the execution has published
+  (`respkv.server.events.replay`). Versions up to 0.10.0 ignore it, as they do any origin of another node.
 - `writes`: records in columns, as `[0, buckets, keys, sizes, records, fields]` (`storage.batch.Columns`). `records` is
   the concatenation of the records, and `sizes` has their lengths. `fields` has each record's expiry time, or a marker
   for a deletion or a flush. Plain SETs appear as the client's node encoded them, without `fields`.
@@ -38,6 +39,7 @@ from respkv.storage.record import DELETING_TYPES, HEADER_BYTES, MARKER, OVERHEAD
 FORMAT: Final = 2
 """The version of the entry format. All replicas of a shard must use the same one."""
 _MARK: Final = b"\0\x93"  # the zero byte, and MessagePack's header for an array of three
+MESSAGES_NODE: Final = ""
 OMITTED_REPLY: Final = errors.timeout("the reply to this read was lost")
 """What an entry holds in place of an omitted reply. Other nodes recognize it by its text, so that never changes."""
 _OMITTED: Final = codec.encode(OMITTED_REPLY)

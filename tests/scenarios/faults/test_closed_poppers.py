@@ -55,7 +55,7 @@ def test_a_pop_that_is_followed_by_a_blocking_command_gets_its_reply(cause):
         if cause == "failover":
             assert fail_over(sim, name) == b"OK"
         elif deletion is None:
-            sim.act(name, sim[name].core.server.channels.disconnect_all)
+            sim.act(name, lambda: sim[name].core.server.channels.disconnect("a test"))
         assert worker.rest() == JOB
 
 

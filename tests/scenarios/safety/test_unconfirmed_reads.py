@@ -133,7 +133,7 @@ def test_a_read_asks_only_a_majority_and_the_others_if_that_is_late(voters):
         for name in sim.running[1:]:
             sim[name].pause(0.2)
             client.send("GET key")
-            assert client.socket.wait(0.04)
+            assert client.socket.wait(0.05)
             assert client.reply() is None
             sim.run(0.3)
 
@@ -143,7 +143,7 @@ def test_each_read_of_a_client_needs_its_own_confirmation():
         client = sim.connect("a")
         acks = sim.hold(ACK)
         client.send("GET key")
-        sim.run(0.002)
+        sim.run_until(lambda: acks.messages)
         later = sim.hold(APPEND)
         client.send("STRLEN key")
         sim.run(0.002)

@@ -7,7 +7,7 @@ import pytest
 from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.raft.messages import ACK, APPEND
 from respkv.server.events.follow_ups import RELEASE_REPLY
-from respkv.server.events.peer_messages import PUBLISH
+from respkv.server.events.peer_messages import LOGGED_PUBLISH, PROGRESS, PUBLISH
 from respkv.shard.protocol.messages import FORWARD, READ
 from tests.scenarios.server.pushes import event, is_silent, listen, message, subscribe
 from tests.sim.cluster import Sim
@@ -274,13 +274,14 @@ def test_a_subscribers_transactions_do_not_reorder_the_messages_of_another_clien
 @pytest.mark.parametrize("through", ["a", "b", "d"], ids=["leader", "follower", "no replica"])
 def test_the_reply_to_a_script_awaits_its_message_during_a_leadership_transfer(through):
     with Sim(nodes=4, shards=1) as sim, subscribe(sim, "c") as subscriber:
-        slow_message = sim.hold(PUBLISH, sources="a", targets="c")
+        slow_message = sim.hold(LOGGED_PUBLISH, PROGRESS, sources="a", targets="c")
+        published = sim.record(PUBLISH)
         client = sim.send(through, ["EVAL", PUBLISH_SCRIPT, 1, "k", "first"], "PUBLISH news second")
-        sim.run_until(lambda: slow_message.messages)
+        sim.run_until(lambda: sim.replica("a").machine.recent_messages.current()[1])
         sim.transfer(0, "b")
         sim.call(through, "GET k")  # a node without a replica learns of the new leader
         assert is_silent(client, 0.25)
-        assert len(slow_message.messages) == 1
+        assert not published
         slow_message.release()
         assert not is_silent(client, 0.1)
         assert messages(subscriber, 2) == [b"first", b"second"]
@@ -289,7 +290,7 @@ def test_the_reply_to_a_script_awaits_its_message_during_a_leadership_transfer(t
 def test_the_reply_to_a_script_awaits_its_message_during_a_leader_change():
     tunables = Tunables(peer_response_timeout_s=4, follow_up_timeout_s=4)  # both outlast the election
     with Sim(shards=1, tunables=tunables) as sim, subscribe(sim, "c") as subscriber:
-        slow_message = sim.hold_from(PUBLISH, "a", "c")
+        slow_message = sim.hold_from(LOGGED_PUBLISH, "a", "c")
         client = sim.send("b", ["EVAL", PUBLISH_SCRIPT, 1, "k", "first"], "PUBLISH news second")
         sim.run_until(lambda: slow_message.messages)
         sim.transfer(0, "b")

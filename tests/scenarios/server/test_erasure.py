@@ -295,3 +295,15 @@ def test_a_request_during_an_erasure_starts_another_one() -> None:
         assert sim.info("a")["aof_rewrite_scheduled"] == "1"
         sim.run_until(lambda: sim.info("a")["aof_rewrite_in_progress"] == "0")
         assert sim.info("a")["aof_rewrites"] == "2"
+
+
+def test_the_messages_that_scripts_have_published_are_erased():
+    with Sim() as sim:
+        secrets = {"message": noise("message").encode()}
+        sim.connect("c")("SUBSCRIBE news")
+        sim.call("b", ["EVAL", "return redis.call('PUBLISH', 'news', ARGV[1])", 0, secrets["message"]])
+        sim.wait_caught_up()
+        for name in "ab":
+            assert holders(directory_of(sim, name), secrets)
+            assert erase(sim, name) == "ok"
+            assert not holders(directory_of(sim, name), secrets)

@@ -21,12 +21,11 @@ def test_a_blocked_worker_gets_a_task_once(after_s):
 
 
 @pytest.mark.parametrize("after_s", CRASHES_AFTER_S)
-def test_a_client_that_resubscribes_and_then_reads_gets_the_result(after_s):
+def test_a_subscriber_gets_the_result_once(after_s):
     with Sim() as sim:
         subscriber = subscribe(sim, "c")
         sim.send("b", "MULTI", "SETEX result 100 done", "PUBLISH news done", "EXEC")
         sim.run(after_s)
         sim.kill("a")
-        sim.run_until(lambda: subscriber.socket.is_closed)
-        subscriber = subscribe(sim, "c")
-        assert sim.call("c", "GET result") == b"done" or subscriber.reply() == message("done")
+        assert subscriber.reply() == message("done")
+        assert subscriber("PING") == [b"pong", b""]

@@ -26,7 +26,8 @@ The excuses, and the causes that they require:
 - Notification or invalidation out of order with a message: an interruption of the publisher's node, the subscriber's or
   a leader, or the request timed out during any fault or leader change there.
 - Notifications out of log order: either kind of change, or the earlier one is a lost push.
-- Disconnected subscriber: a fault other than the operator's changes, within twice `FAULT_MARGIN_S`.
+- Disconnected subscriber: a fault other than the operator's changes, within twice `FAULT_MARGIN_S`. The crash of one
+  other node excuses it only for notifications, for a new subscription, or during a leader change.
 - Slow reply, after which a cache is unchecked: the reply reached its timeout during any fault.
 - Late full invalidation, by one reply: an interruption.
 - Corruption error: meanwhile, some leader met data of which every other voter's copy was damaged, behind the log, or

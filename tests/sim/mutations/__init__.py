@@ -40,6 +40,7 @@ from tests.sim.mutations import (  # noqa: F401 - they register bugs
     overload,
     pipelines,
     repair,
+    replay,
     search,
     spool,
     unlogged,

@@ -8,6 +8,7 @@ from typing import Any
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.gaps import GapDetector
+from respkv.server.events.numbering import MessageNumbering
 from respkv.server.events.peer_messages import PeerMessages, TermNotice
 from respkv.shard.replica.leader_transfer import LeaderTransfers
 from tests.sim.mutations.order import _CALM
@@ -29,7 +30,7 @@ def _ignore_notices(replace: Replace, where: Callable[[TermNotice], object]) -> 
 
 @mutation("subscribers stay connected after a gap", seed=2, **_only("cut", "heal", "kill", "start"))
 def subscribers_stay_connected(replace: Replace) -> None:
-    replace(Channels, "disconnect_all", lambda _self: 0)
+    replace(Channels, "disconnect", lambda *_: None)
 
 
 @mutation("a leader hands over before it has sent the events of its writes", **_only("transfer"))
@@ -59,7 +60,7 @@ def leaders_link_trusted(replace: Replace) -> None:
 
 @mutation("a former leader's link may close before the end of its term is announced")
 def former_leader_forgotten(replace: Replace) -> None:
-    replace(GapDetector, "link_down", lambda self, peer: self._linked.discard(peer))
+    replace(GapDetector, "link_down", lambda _self, _peer: None)
 
 
 @mutation("a former leader's events are delivered after those of its successor")
@@ -69,7 +70,7 @@ def late_notifications_accepted(replace: Replace) -> None:
 
 @mutation("a node does not compare the numbers of messages with its peers'")
 def message_numbers_not_compared(replace: Replace) -> None:
-    replace(GapDetector, "_check_number", lambda _self, _sender, _number: None)
+    replace(MessageNumbering, "_check_number", lambda _self, _sender, _number: None)
 
 
 @mutation("a node does not tell a peer that it has dropped a message")

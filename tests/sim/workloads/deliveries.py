@@ -1,5 +1,7 @@
 """Checks that a subscriber gets every message in order, or is disconnected, and that only faults disconnect it.
 
+A *lone crash*, that of one node of a healthy cluster, disconnects only the subscribers of notifications.
+
 An announcer sends one *announcement* at a time: a command, transaction or script that publishes its own name, writes
 keys with that name, or both. A listener is *owed* the pushes of the announcements that were sent after it subscribed,
 and that were acknowledged or have committed.
@@ -13,7 +15,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.checks.catalog import Check
-from tests.sim.checks.excuses import ANY_FAULT, FAULT_MARGIN_S, IN_FLIGHT_S, SILENCE, Cause
+from tests.sim.checks.excuses import ANY_FAULT, FAULT_MARGIN_S, IN_FLIGHT_S, SAMPLE_S, SILENCE, Cause
 from tests.sim.checks.linearizable import FOREVER
 from tests.sim.checks.model import NEXT
 from tests.sim.workloads.client_tasks import (
@@ -127,10 +129,30 @@ class Deliveries:
 
     def _disconnect(self, subscription: Subscription) -> Iterator[str]:
         faults, end = ANY_FAULT & ~Cause.MAP_CHANGE, subscription.open_until
-        if subscription.is_disconnected and not self._world.excuses.grant_during(
-            "disconnected subscriber", faults, end - 2 * FAULT_MARGIN_S, end
-        ):
+        if not subscription.is_disconnected:
+            return
+        excuses, start = self._world.excuses, end - 2 * FAULT_MARGIN_S
+        stays = subscription.command != "SET" and not excuses.overlaps(Cause.NODE_DOWN, start, end, subscription.node)
+        if stays and subscription.since < self._lone_crash_at(start, end) - IN_FLIGHT_S:
+            yield "was disconnected by the crash of another node"
+        elif not excuses.grant_during("disconnected subscriber", faults, start, end):
             yield "was disconnected, although nothing had failed"
+
+    def _lone_crash_at(self, start: float, end: float) -> float:
+        """Returns when a node died, if it is still down and nothing else has failed in the interval. Otherwise 0."""
+        excuses, parameters = self._world.excuses, self._world.parameters
+        if min(parameters.replicas, parameters.nodes) < 3 or parameters.requests:  # a shard may lack its majority
+            return 0
+        down, closed = (
+            [(first, last) for first, last in excuses.periods(cause) if first <= end and start <= last]
+            for cause in (Cause.NODE_DOWN, Cause.CLOSED_LINK)
+        )
+        if len(down) != 1 or excuses.overlaps(ANY_FAULT & ~(Cause.NODE_DOWN | Cause.CLOSED_LINK), start, end):
+            return 0
+        [(died_at, down_until)] = down
+        is_lone = set(closed) <= {(died_at, died_at)} and down_until >= end - SAMPLE_S
+        was_stable = not excuses.overlaps(Cause.LEADER_CHANGE, died_at - IN_FLIGHT_S, died_at)
+        return died_at if is_lone and was_stable else 0
 
 
 class Announcer(ClientTask):

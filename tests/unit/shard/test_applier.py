@@ -22,6 +22,7 @@ def test_a_decoded_entry_is_reused_only_for_the_same_command() -> None:
         offload=MagicMock(),
         fatal=MagicMock(),
         on_deliveries=MagicMock(),
+        on_term_applied=MagicMock(),
     )
     command, other = (encode_entry(now_ms, [], []) for now_ms in (1, 2))
     decoded = Entry(7, [], [])

@@ -1,12 +1,13 @@
 """Builds the leader's log entries, and proposes them. The caller decides when that is safe.
 
-An entry holds records, not commands, and the replies that other nodes may have to find in the log. An execution that
-changes nothing needs no entry (`respkv.shard.pipeline.leading.unlogged`).
+An entry holds records, not commands, and the replies and published messages that other nodes may have to find in the
+log. An execution that changes nothing needs no entry (`respkv.shard.pipeline.leading.unlogged`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from respkv.constants.tunables import Tunables
 from respkv.keyspace.changes import Changes
@@ -21,7 +22,7 @@ from respkv.shard.pipeline.leading.batch_runner import BatchRunner
 from respkv.shard.pipeline.leading.execution import Execution
 from respkv.shard.pipeline.leading.logged_replies import encode_logged
 from respkv.shard.pipeline.leading.unlogged import UnloggedBatches, UnloggedReplies
-from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, written
+from respkv.shard.protocol.entry import MESSAGES_NODE, Origin, columns_of, encode_entry, written
 from respkv.shard.protocol.large_values import in_chunks
 from respkv.shard.state.executor import Result
 from respkv.shard.state.local import LocalState
@@ -113,6 +114,9 @@ class Proposer:
             return
         if result.served:
             origins += self.served_origins(result)
+        messages = self._hooks.encode_messages(changes.after) if changes.after else None
+        if messages is not None:
+            origins.append(Origin(MESSAGES_NODE, 0, messages))
         try:
             index, columns = self._propose_changes(now_ms, origins, changes)
         except Damaged:  # a patched string had to be read whole; without patches the next execution finds the command
@@ -124,6 +128,9 @@ class Proposer:
         if self._execution.is_suspended:  # the next one may be slow too
             changes.is_opaque = True
         self._proposed(index, now_ms, batches, columns, result)
+        if messages is not None:  # the leader applies its entry without decoding it
+            logged = index, self._group.term, messages
+            changes.after.append(partial(machine.recent_messages.add, index, logged, len(messages)))
         if changes.after:
             self._hooks.on_proposed(batches, changes.after)
         if columns is None or self._group.appending:  # a chunked entry needs more time to replicate
