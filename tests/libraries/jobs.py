@@ -13,7 +13,6 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
 from typing import Any
 
 WAIT_S = 15
@@ -95,7 +94,8 @@ def celery_app(url: str, transport_options: dict[str, object]) -> Any:
 
     app = Celery("jobs", broker=url, backend=url, set_as_current=True)
     app.conf.update(broker_transport_options=transport_options, result_backend_transport_options=transport_options)
-    app.conf.broker_channel_error_retry = True  # by default, a worker exits on an error reply such as CLUSTERDOWN
+    # By default, a worker exits on an error reply such as CLUSTERDOWN, which a master that is cut off gives.
+    app.conf.broker_channel_error_retry = bool(transport_options)
     app.task(double, name="double")
     app.task(add_up, name="add_up")
 
@@ -121,27 +121,22 @@ def celery_worker(url: str, transport_options: dict[str, object]) -> None:
 
 
 def celery_at(url: str, **transport_options: object) -> Step:
-    from celery import chord, exceptions
+    from celery import chord
 
     tasks = celery_app(url, transport_options).tasks
     task, total, flaky = tasks["double"], tasks["add_up"], tasks["flaky"]
 
-    def value_of(result: Any) -> Any:
-        """After a disconnect, Celery reads before it subscribes. Only another `get` finds a result stored between."""
-        with suppress(exceptions.TimeoutError):
-            return result.get(timeout=WAIT_S)
-        return result.get(timeout=1)
-
     def step(number: int) -> None:
-        assert value_of(task.delay(number)) == double(number)
-        assert value_of(chord((task.s(each) for each in range(5)), total.s())()) == 20
-        assert value_of(flaky.delay()) == 7
+        assert task.delay(number).get(timeout=WAIT_S) == double(number)
+        assert chord((task.s(each) for each in range(5)), total.s())().get(timeout=WAIT_S) == 20
+        assert flaky.delay().get(timeout=WAIT_S) == 7
 
     def work() -> None:
         """Each worker gets a new process, because one that is restarted in the same process can hang."""
         worker = multiprocessing.get_context("spawn").Process(target=celery_worker, args=(url, transport_options))
         worker.start()
         worker.join()
+        tell("worker ended")
 
     supervise(lambda: asyncio.to_thread(work))
     return step

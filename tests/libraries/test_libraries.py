@@ -1,9 +1,9 @@
 """Runs typical library workloads on a three-node cluster while nodes are killed and restarted.
 
 Each library runs in its own process, which prints one line per job: `done`, or the error that the library raised. If
-the leader goes down and the library is connected to another node, it must see no error, unless it subscribes. If its
-own node goes down it may see errors, and must recover through its own retries once the node is back. The only outside
-help is that a worker that exits is restarted.
+the leader goes down and the library is connected to another node, it must see no error. If its own node goes down it
+may see errors, and must recover through its own retries once the node is back. The only outside help is that
+a worker that exits is restarted.
 
 On an overloaded machine a leader can also stall for longer than the election timeout, and be replaced. The scripts that
 it was handling then fail with -CLUSTERDOWN, with any number of shards (docs/clients.md). That error is accepted only if
@@ -17,6 +17,7 @@ import shutil
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import cycle, islice
 from pathlib import Path
 
 import pytest
@@ -46,11 +47,11 @@ AT_FAILOVER = {
     "cashews": "CacheBackendInteractionError",  # its one-second reply timeout can be shorter than an election
 }
 
-# A leader's failure disconnects subscribers, which miss the messages that are published until they are back.
-WHEN_DISCONNECTED = {
-    "socket.io": "a message is lost",
-    "channels_pubsub": r"TimeoutError|readuntil\(\) called while another",  # two of its tasks reconnect at once
+SUBSCRIBERS = {
+    "../../.venv-libraries/bin/python jobs.py": ("celery", "channels", "channels_pubsub"),
+    "node jobs.mjs": ("socket.io",),
 }
+KILLS = 20
 
 # Celery counts a chord's results with scripts. If one fails, it reports only the class of the error.
 SCRIPT_LOST = re.compile(r"the leader was lost while it was handling this script|^ChordError: .*ClusterDownError")
@@ -104,8 +105,6 @@ def is_expected_at_failover(cluster: TestCluster, name: str, error: str) -> bool
     """Whether the library `name` may raise `error` although its own node has stayed up."""
     if SCRIPT_LOST.search(error):
         return any(has_deposed_leader(node.log()) for node in cluster.nodes)
-    if name in WHEN_DISCONNECTED and re.search(WHEN_DISCONNECTED[name], error):
-        return any("subscribers_disconnected" in node.log() for node in cluster.nodes)
     return name in AT_FAILOVER and error.startswith(AT_FAILOVER[name])
 
 
@@ -139,6 +138,27 @@ def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: 
             cluster.start()
             for name, errors in wait_for_progress(libraries).items():
                 print(f"{name}, while its node was away: {errors}")
+
+
+@pytest.mark.parametrize("shards", [1, 3], ids=["one shard", "three shards"])
+@pytest.mark.parametrize("program", SUBSCRIBERS, indirect=True)
+@pytest.mark.sample(release=2)
+def test_subscribing_libraries_do_not_notice_when_leaders_are_killed(tmp_path: Path, program: str, shards: int) -> None:
+    with running_cluster(tmp_path / "cluster", shards=shards, **DEFAULT_TIMEOUT) as cluster, ExitStack() as stack:
+        node, *others = cluster.nodes
+        libraries = {}
+        for name in SUBSCRIBERS[program]:
+            libraries[name] = Library([*program.split(), name, str(node.port)], tmp_path / name)
+            stack.callback(libraries[name].end)
+        assert not wait_for_progress(libraries)
+        logs = {name: (tmp_path / name).read_text() for name in libraries}
+        for leader in islice(cycle(others), KILLS):
+            cluster.transfer_leadership(leader)
+            leader.kill()
+            assert not wait_for_progress(libraries)
+            cluster.start()
+        assert {name: (tmp_path / name).read_text() for name in libraries} == logs
+        assert "subscribers_disconnected" not in node.log()
 
 
 @pytest.mark.parametrize("shards", [1, 3], ids=["one shard", "three shards"])
