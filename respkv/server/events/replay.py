@@ -255,15 +255,15 @@ class MessageReplay(Service):
         if through < replay.after or not all(encoded for _, encoded in entries):
             self._report_gap(replay, partial(self._channels.disconnect, reason))
             return
-        missed: list[tuple[int, int, bool, bytes, bytes | None]] = [
-            (term, *each)
+        missed = [
+            (term, each)
             for term, encoded in entries
             for each in decode_field(encoded, _LOGGED_TYPE)
             if (term, each[0]) > last
         ]
         if missed:
             self._messaging.skip_drain()
-        for term, rank, sharded, channel, payload in missed:
+        for term, (rank, sharded, channel, payload) in missed:
             self._last[shard] = term, rank
             if payload is None:
                 self._report_gap(replay, partial(self._channels.disconnect_audience, reason, channel, sharded=sharded))

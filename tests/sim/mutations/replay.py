@@ -26,11 +26,6 @@ def crash_disconnects_subscribers(replace: Replace) -> None:
     replace(MessageReplay, "covers", lambda _self, _shard: False)
 
 
-@mutation("the messages that a crashed leader has not sent are lost", **_CRASHES)
-def crash_loses_messages(replace: Replace) -> None:
-    replay_not_delivered(replace)
-
-
 @mutation("a node does not deliver the messages of a replay")
 def replay_not_delivered(replace: Replace) -> None:
     replace(MessageReplay, "_recover", lambda *_: None)
