@@ -48,7 +48,7 @@ def test_messages_arrive_once_through_an_upgrade_and_a_rollback(released: Progra
         with Wire(first.port) as subscriber:  # no replay has the messages of a released leader
             subscriber("SUBSCRIBE news")
             old.kill()
-            with pytest.raises(ConnectionError):
+            with pytest.raises(EOFError):
                 subscriber.reply()
         CURRENT.run(old)
         nodes.start()
