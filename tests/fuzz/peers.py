@@ -37,7 +37,7 @@ from respkv.server.auth.users import USERS_ACK, USERS_RECORD, SharedUsers
 from respkv.server.events import peer_messages
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
-from respkv.server.events.follow_ups import HeldReplies
+from respkv.server.events.follow_ups import DeferredReplies
 from respkv.server.events.gaps import GapDetector
 from respkv.server.events.notify import Notifier
 from respkv.server.events.numbering import MessageNumbering
@@ -420,7 +420,7 @@ class EventComponents:
         self.feed.begin()
         handles, messenger, others = [replica.handle], peers.messenger, Channels(outbox)
         numbering = MessageNumbering(messenger, self.peer_messages, self.messaging, others, clock.now)
-        held = HeldReplies(handles, messenger)
+        held = DeferredReplies(handles, messenger)
         replay = MessageReplay(handles, messenger, self.peer_messages, self.messaging, others, held)
         sequences = PushSequences(
             [replica.handle],

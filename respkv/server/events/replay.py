@@ -30,7 +30,7 @@ from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.raft.group import Group
 from respkv.server.events.channels import Channels
-from respkv.server.events.follow_ups import Done, FollowUp, HeldReplies
+from respkv.server.events.follow_ups import DeferredReplies, Done, FollowUp
 from respkv.server.events.peer_messages import LoggedPublish, PeerMessages, Progress, Publish, Replay, Replayed
 from respkv.server.events.pubsub import Messaging
 from respkv.shard.handle import ShardHandle
@@ -77,7 +77,7 @@ class MessageReplay(Service):
         peer_messages: PeerMessages,
         messaging: Messaging,
         channels: Channels,
-        held_replies: HeldReplies,
+        deferred_replies: DeferredReplies,
     ) -> None:
         self._node = messenger.node
         self._handles = handles
@@ -85,7 +85,7 @@ class MessageReplay(Service):
         self._peer_messages = peer_messages
         self._messaging = messaging
         self._channels = channels
-        self._held_replies = held_replies
+        self._deferred_replies = deferred_replies
         self._members: set[str] = set()  # the other ones
         self._outdated: set[str] = set()  # the members that ran the previous release on their last link
         self._terms: dict[tuple[str, int], int] = {}  # by leader and shard, that of the replay on the current link
@@ -155,7 +155,7 @@ class MessageReplay(Service):
     def _confirm(self, shard: int) -> None:
         def announce() -> None:
             self._peer_messages.notify_all(Replayed(0, shard))
-            self._held_replies.on_replayed(shard)
+            self._deferred_replies.on_replayed(shard)
 
         self._messaging.when_received(announce, list(self._messaging.peer_subscribers.peers))
 
@@ -200,7 +200,7 @@ class MessageReplay(Service):
     def on_interrupted(self, shard: int) -> None:
         """Handles the failure of a shard's leader, or of its link."""
         if self.covers(shard) and self._messaging.has_subscribers:
-            self._held_replies.await_replay(shard)
+            self._deferred_replies.await_replay(shard)
 
     def term_of(self, leader: str, shard: int) -> int:
         """Returns the term of the last replay on the current link to `leader`, or -1."""
@@ -228,7 +228,7 @@ class MessageReplay(Service):
             case Progress():
                 self._on_progress(message)
             case Replayed():
-                self._held_replies.on_replayed(message.led_shard)
+                self._deferred_replies.on_replayed(message.led_shard)
 
     def _on_progress(self, progress: Progress | Replay) -> None:
         if not self._outdated and progress.term >= self._last.get(progress.led_shard, (0, -1))[0]:

@@ -213,7 +213,7 @@ def test_the_leader_of_a_minority_answers_no_read():
             assert str(client.reply()).startswith("CLUSTERDOWN")
 
 
-def test_a_client_that_has_closed_its_side_gets_its_held_replies():
+def test_a_client_that_has_closed_its_side_gets_its_deferred_replies():
     with Sim() as sim:
         client = sim.connect("a")
         acks = sim.hold(ACK)

@@ -3,7 +3,7 @@
 import pytest
 
 from respkv.constants.tunables import DEFAULT_TUNABLES
-from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
+from respkv.server.events.follow_ups import DEFER_REPLY, RELEASE_REPLY
 from respkv.server.events.peer_messages import CHANGED, EVENT_SUBSCRIPTION
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, OUTCOME_QUERY, SERVED, Delayed
 from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, release_later, subscribe, tracking
@@ -19,7 +19,7 @@ FAULTS = {
 
 def overtake(sim, client, *commands):
     """Returns the hold of the leader's messages, once the client's node has applied `commands`, which set `k`."""
-    hold = sim.hold(CHANGED, FORWARDED, HOLD_REPLY, RELEASE_REPLY, sources="a", targets="c")
+    hold = sim.hold(CHANGED, FORWARDED, DEFER_REPLY, RELEASE_REPLY, sources="a", targets="c")
     client.send(*commands)
     sim.run_until(lambda: b"k" in sim.replica("c").engine)
     return hold

@@ -9,7 +9,7 @@ import pytest
 from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.raft.messages import ACK
 from respkv.server.dispatch.script_loader import RETRY_S
-from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
+from respkv.server.events.follow_ups import DEFER_REPLY, RELEASE_REPLY
 from respkv.server.limits.disk_space import restriction_for
 from respkv.shard.protocol.messages import FORWARD
 from tests.sim.cluster import Sim
@@ -64,7 +64,7 @@ def test_a_known_script_needs_no_entry_and_no_further_message():
         run = ["EVAL", SCRIPT, 1, *sim.keys_of_shard(1)]
         client(run)
         logs = [sim.replica(sim.leader(shard), shard).group.log for shard in range(3)]
-        before, notices = [log.last_index for log in logs], sim.record(HOLD_REPLY, RELEASE_REPLY)
+        before, notices = [log.last_index for log in logs], sim.record(DEFER_REPLY, RELEASE_REPLY)
         assert client.pipeline(run, run) == [0, 0]
         assert ([log.last_index for log in logs], notices) == (before, [])
 

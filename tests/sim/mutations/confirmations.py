@@ -50,8 +50,8 @@ def single_voter_without_lease(replace: Replace) -> None:
 # --- unconfirmed reads ---
 
 
-@mutation("held replies are sent without a confirmation", seed=1, **PAUSED_LEADERS)
-def held_replies_unconfirmed(replace: Replace) -> None:
+@mutation("deferred replies are sent without a confirmation", seed=1, **PAUSED_LEADERS)
+def deferred_replies_unconfirmed(replace: Replace) -> None:
     @wrap(replace, Confirmations, "advance")
     def advance(original: Any, self: Confirmations, group: Group) -> None:
         while self.waiting:
@@ -66,7 +66,7 @@ def earlier_probe_shared(replace: Replace) -> None:
         return original(self, *args)
 
 
-@mutation("held replies survive the end of a term, and are confirmed in a later one")
+@mutation("deferred replies survive the end of a term, and are confirmed in a later one")
 def confirmed_in_a_later_term(replace: Replace) -> None:
     replace(Confirmations, "fail_all", lambda self: None)
 

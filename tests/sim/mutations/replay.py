@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace as replace_fields
 
 from respkv.server.events.channels import Channels
-from respkv.server.events.follow_ups import HeldReplies
+from respkv.server.events.follow_ups import DeferredReplies
 from respkv.server.events.numbering import MessageNumbering
 from respkv.server.events.peer_messages import PeerMessages, Progress, Replay
 from respkv.server.events.pubsub import Messaging
@@ -76,7 +76,7 @@ def transfer_without_progress(replace: Replace) -> None:
 
 @mutation("a reply from the log does not wait for the replay")
 def reply_overtakes_replay(replace: Replace) -> None:
-    replace(HeldReplies, "await_replay", lambda _self, _shard: None)
+    replace(DeferredReplies, "await_replay", lambda _self, _shard: None)
 
 
 @mutation("a replayed message overtakes the invalidations of the former leader")
