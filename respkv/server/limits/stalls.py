@@ -51,7 +51,8 @@ class Stalls:
         self._is_announced = False
         self._is_renewed = False  # since the last tick
         self._ticks_left = 0
-        self._under_way: dict[object, Callable[[], bool]] = {}  # by client or request: whether it may still stall
+        # By client or request: until when it is announced, and whether it may still stall.
+        self._under_way: dict[object, tuple[float, Callable[[], bool]]] = {}
 
     def announce(self) -> None:
         """Announces a stall immediately, so that the caller may go on to block the event loop."""
@@ -84,9 +85,14 @@ class Stalls:
             self._ticks_left = 0
             self._send(0)
 
+    def _follow(self, work: object, may_stall: Callable[[], bool]) -> None:
+        """The time is limited, because a busy or blocked client always has a command in flight."""
+        self._under_way[work] = self._now() + STALL_S, may_stall
+
     def _has_large_work(self) -> bool:
         """Whether work that was announced may have further steps, after a wait for a peer, a client or the disk."""
-        self._under_way = {work: may_stall for work, may_stall in self._under_way.items() if may_stall()}
+        now = self._now()
+        self._under_way = {work: each for work, each in self._under_way.items() if now < each[0] and each[1]()}
         return (
             bool(self._under_way)
             or any(handle.pending_bytes >= self._tunables.slow_response_bytes for handle in self._handles)
@@ -95,7 +101,7 @@ class Stalls:
 
     def before_executing(self, connection: Connection) -> None:
         """Announces a large request, until its client has the reply."""
-        self._under_way[connection] = partial(self._is_serving, connection)
+        self._follow(connection, partial(self._is_serving, connection))
         self.announce()
 
     def _is_serving(self, connection: Connection) -> bool:
@@ -119,7 +125,7 @@ class Stalls:
             self.renew()
         else:
             return
-        self._under_way[handle, request] = lambda: request in handle.reads.asked or request in handle.inflight.forwards
+        self._follow((handle, request), lambda: request in handle.reads.asked or request in handle.inflight.forwards)
 
     def before_deleting(self, file_bytes: int) -> None:
         """Announces the deletion of more journal segments than a steady load frees at once."""
@@ -139,6 +145,6 @@ class Stalls:
             self._shares.defer_commands(connection, [])
         if parser.pending_bytes < tunables.slow_request_bytes:
             return has_many_arguments
-        self._under_way[connection] = partial(self._is_serving, connection)
+        self._follow(connection, partial(self._is_serving, connection))
         self.renew()  # a later read may copy the whole buffer to grow it
         return True

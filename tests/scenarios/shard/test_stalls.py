@@ -311,6 +311,18 @@ def test_an_announcement_lasts_while_a_large_request_waits_for_its_reply():
         assert_leaders_survive_a_stall_of(sim, "b")
 
 
+def test_a_client_that_has_blocked_after_a_large_request_keeps_no_later_announcement():
+    with Sim(tunables=Tunables(slow_arguments=50)) as sim:
+        client, request = sim.connect("a"), encode_commands([[b"SADD", b"set", *WORDS]])
+        client.socket.sendall(request[:-1])
+        sim.run(0.01)
+        client.socket.sendall(request[-1:] + encode_commands([[b"BLPOP", b"jobs", b"0"]]))
+        sim.run(stalls.STALL_S + 1)
+        sim.act("a", sim["a"].server.stalls.renew)
+        sim.run(0.5)
+        assert_silent_leader_is_replaced_in_time(sim)
+
+
 def test_an_announcement_lasts_while_a_large_batch_waits_for_its_commit():
     with Sim(shards=2, tunables=Tunables(slow_response_bytes=300)) as sim:
         for name in "abc":
