@@ -26,8 +26,10 @@ def set_bits(sim: Sim, offsets: list[int], at_once: int) -> None:
     written: Counter[str] = Counter()  # by directory
 
     def count_write(write: Any, fd: int, data: bytes, offset: int) -> None:
-        assert len(data) < 64 << 10
-        written[Path(f"/proc/self/fd/{fd}").readlink().parent.name] += len(data)
+        path = Path(f"/proc/self/fd/{fd}").readlink()
+        if "hint" not in path.name:  # it is written in the background, once for each sealed file
+            assert len(data) < 64 << 10
+            written[path.parent.name] += len(data)
         write(fd, data, offset)
 
     sim.wait_caught_up()
