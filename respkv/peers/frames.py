@@ -37,7 +37,7 @@ FIRST_FRAME_BYTES_MAX = 4096
 MESSAGE_BYTES_MAX = 2 << 30
 
 # The kinds are those of `respkv.server.events.peer_messages`.
-_IN_PUSH_ORDER = frozenset((50, 62, 63, 65, 80, 81, 82, 83))  # messages, sequences, term notices and replays
+_IN_PUSH_ORDER = frozenset((50, 62, 63, 65, 80, 81, 82, 83, 84))  # messages, sequences, term notices and replays
 _PUSH_KINDS = _IN_PUSH_ORDER | {54, 55}  # events and invalidations
 _AFTER_PUSH_KINDS = _IN_PUSH_ORDER | {52}  # responses
 _PUSH_LANE = -1

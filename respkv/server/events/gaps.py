@@ -5,7 +5,7 @@ A *gap* is such a possible loss. The sender may be cut off or dead, so the subsc
 **Messages** are numbered (`respkv.server.events.numbering`), or are in a shard's log (`respkv.server.events.replay`).
 Those modules recover what they can, and report the rest.
 
-**Keyspace events** are known only to their leader. It sends a numbered `TermNotice` at the start and the end of its
+**Keyspace events** are known only to their leader. It sends a `TermNotice` at the start and the end of its
 term, and on each new link. The subscribers of events have a gap, and all do if no replay covers the shard, if a leader
 - was elected without a transfer;
 - has stepped down before it had applied all its writes, which a transfer normally waits for;
@@ -106,7 +106,10 @@ class GapDetector(Service):
         else:
             has_gap = group.applied < group.log.last_index or (machine is not None and machine.locks.are_held)
             term = self._terms.pop((self._node, shard))
-        notice = TermNotice(0, self._peer_messages.next_number(), shard, term, group.leader, has_gap)
+        # An end has no number: a node that misses it has lost its link during the term, which it knows.
+        notice = TermNotice(
+            0, self._peer_messages.next_number() if group.leader else 0, shard, term, group.leader, has_gap
+        )
         self._peer_messages.notify_all(notice)
         if group.is_replicated:  # otherwise only an earlier process has failed, whose clients are gone
             asyncio.get_running_loop().call_soon(self._check_notice, notice)  # a disconnect must not reenter Raft

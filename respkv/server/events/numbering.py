@@ -140,7 +140,7 @@ class MessageNumbering(Service):
 
     def _pass_on(self, sender: str) -> None:
         recent, missing = self._recent.pop(sender, None), self._missing.pop(sender, None)
-        if recent is None or missing is None:  # the previous release does not say which links it lacks
+        if recent is None or missing is None:  # protocol revision 5 does not say which links it lacks
             return
         last = LastMessages(0, sender, *recent.current())
         for peer in self._messaging.peer_subscribers.peers if last.messages else ():
@@ -149,6 +149,8 @@ class MessageNumbering(Service):
 
     def tick(self) -> None:
         self._announce_links()
+        for recent in self._recent.values():
+            recent.trim()
         if (numbers := self._numbers()) != self._reported:
             self._reported = numbers
             self._messenger.broadcast(MessageNumbers(0, numbers))

@@ -8,10 +8,13 @@ and on each new link. A node accepts a leader's messages only after its replay, 
 the shard's messages, and the node delivers those that follow its last one. It needs no replica for that. It has a gap
 (`respkv.server.events.gaps`) if a replay does not reach back to its last progress, or lacks a payload that it needs.
 
+A leader does not wait for a node that is unlinked or silent. The publisher's later messages may then reach that node
+first, so the message is *released*: a replay must not deliver it, and it counts as a gap too.
+
 An entry's messages are a MessagePack array of `[rank, sharded, channel, payload]`. The payload is nil if nobody
 subscribes, or beyond `LOGGED_BYTES_MAX`. If even the channels exceed that, the messages are an empty string.
 
-The previous release neither logs nor replays messages. While a member runs it, replays are not relied on.
+Protocol revision 5 neither logs nor replays messages. While a member has it, replays are not relied on.
 """
 
 from __future__ import annotations
@@ -31,7 +34,15 @@ from respkv.peers.service import Service
 from respkv.raft.group import Group
 from respkv.server.events.channels import Channels
 from respkv.server.events.follow_ups import DeferredReplies, Done, FollowUp
-from respkv.server.events.peer_messages import LoggedPublish, PeerMessages, Progress, Publish, Replay, Replayed
+from respkv.server.events.peer_messages import (
+    LoggedPublish,
+    PeerMessages,
+    Progress,
+    Publish,
+    Released,
+    Replay,
+    Replayed,
+)
 from respkv.server.events.pubsub import Messaging
 from respkv.shard.handle import ShardHandle
 
@@ -68,7 +79,7 @@ def publications_in(when_applied: Sequence[Done]) -> list[Publication]:
 class MessageReplay(Service):
     """Sends the messages and replays of the shards that this node leads, and delivers those of all shards."""
 
-    messages = (LoggedPublish, Replay, Progress, Replayed)
+    messages = (LoggedPublish, Replay, Progress, Replayed, Released)
 
     def __init__(
         self,
@@ -87,8 +98,9 @@ class MessageReplay(Service):
         self._channels = channels
         self._deferred_replies = deferred_replies
         self._members: set[str] = set()  # the other ones
-        self._outdated: set[str] = set()  # the members that ran the previous release on their last link
+        self._outdated: set[str] = set()  # the members that had protocol revision 5 on their last link
         self._terms: dict[tuple[str, int], int] = {}  # by leader and shard, that of the replay on the current link
+        self._released: dict[int, tuple[int, int]] = {}  # by shard, the term and the rank of the last such message
         # By shard, as a leader:
         self._reported: dict[int, int] = {}  # the index in the last `Progress`
         self._unconfirmed: dict[int, int] = {}  # `Replayed` is due once this index is applied
@@ -124,6 +136,15 @@ class MessageReplay(Service):
     def publish(self, publication: Publication, done: Done | None) -> None:
         """Sends a message whose entry is being applied, and calls `done` when the responsive nodes have it."""
         peer_messages = self._peer_messages
+
+        def finish() -> None:
+            if not self._members <= peer_messages.responsive_peers:
+                released = Released(0, publication.shard, publication.term, publication.rank)
+                peer_messages.notify_all(released)
+                self._on_released(released)
+            if done is not None:
+                done()
+
         if not publication.is_in_sequence:
             content = publication.sharded, publication.channel, publication.payload
             place = publication.shard, publication.term, publication.rank
@@ -131,19 +152,22 @@ class MessageReplay(Service):
                 self._channels.deliver(publication.channel, publication.payload, sharded=publication.sharded)
             message = LoggedPublish(0, peer_messages.next_id(), *content, *place)
             if done is not None and not self._outdated:
-                peer_messages.ask(peer_messages.peers, message, lambda _: done())
+                peer_messages.ask(peer_messages.peers, message, lambda _: finish())
                 return
             for peer in peer_messages.peers:
-                # The previous release needs no number either, because it disconnects its subscribers at any failure.
+                # Revision 5 needs no number either, because it disconnects its subscribers at any failure.
                 peer_messages.send(peer, Publish(0, 0, *content) if peer in self._outdated else message)
-        if done is not None:
-            self._messaging.when_received(done)
+        if done is None:
+            finish()
+        else:
+            self._messaging.when_received(finish)
 
     def on_term_applied(self, shard: int, index: int, term: int) -> None:
         """Implements `ServerHooks.on_term_applied`. The replay must precede the parts of the first execution."""
         if self._handles[shard].leadership.leads_in(term):
             replay = self._replay_of(shard, term, index)
-            self._peer_messages.notify_all(replay)
+            for peer in self._messenger.peers:
+                self._send_replay(peer, replay)
             self._on_replay(self._node, replay)
             self._confirm(shard)
 
@@ -151,6 +175,11 @@ class MessageReplay(Service):
         machine = self._handles[shard].state.writer
         after, entries = (through, []) if machine is None else machine.recent_messages.current()
         return Replay(0, shard, term, after, through, entries)
+
+    def _send_replay(self, peer: str, replay: Replay) -> None:
+        if (released := self._released.get(replay.led_shard)) is not None:
+            self._messenger.send(peer, Released(0, replay.led_shard, *released))
+        self._messenger.send(peer, replay)
 
     def _confirm(self, shard: int) -> None:
         def announce() -> None:
@@ -171,10 +200,13 @@ class MessageReplay(Service):
             return
         self._outdated.discard(peer)
         for group in self._led_groups():
-            self._messenger.send(peer, self._replay_of(group.shard, group.term, group.applied))
+            self._send_replay(peer, self._replay_of(group.shard, group.term, group.applied))
             self._unconfirmed[group.shard] = group.log.last_index  # that peer's batches may be among these entries
 
     def tick(self) -> None:
+        for handle in self._handles:
+            if handle.state.writer is not None:
+                handle.state.writer.recent_messages.trim()
         for group in self._led_groups():
             shard = group.shard
             if self._reported.get(shard) != group.applied:
@@ -213,11 +245,11 @@ class MessageReplay(Service):
         if term < 0 or term != self.term_of(leader, shard):
             return False
         if (term, rank) <= self._last[shard]:
-            return term < self._covered_since.get(shard, 0)
+            return term < self._covered_since.get(shard, 0)  # no replay has brought a former leader's late message
         self._last[shard] = term, rank
         return True
 
-    def receive(self, peer: str, message: LoggedPublish | Replay | Progress | Replayed) -> None:
+    def receive(self, peer: str, message: LoggedPublish | Replay | Progress | Replayed | Released) -> None:
         match message:
             case LoggedPublish() if self.is_new(peer, message.led_shard, message.term, message.rank):
                 self._messaging.accept(peer, message)
@@ -227,8 +259,14 @@ class MessageReplay(Service):
                 self._on_replay(peer, message)
             case Progress():
                 self._on_progress(message)
+            case Released():
+                self._on_released(message)
             case Replayed():
                 self._deferred_replies.on_replayed(message.led_shard)
+
+    def _on_released(self, message: Released) -> None:
+        place = message.term, message.rank
+        self._released[message.led_shard] = max(place, self._released.get(message.led_shard, place))
 
     def _on_progress(self, progress: Progress | Replay) -> None:
         if not self._outdated and progress.term >= self._last.get(progress.led_shard, (0, -1))[0]:
@@ -251,7 +289,7 @@ class MessageReplay(Service):
         """Delivers the messages of `replay` that follow the index `through` and the message `last`."""
         shard = replay.led_shard
         entries = [(term, encoded) for index, term, encoded in replay.entries if index > through]
-        reason = f"the log of shard {shard} lacks a message that this node may have missed"
+        reason = f"the replay of shard {shard} lacks a message that this node may have missed, or is too late"
         if through < replay.after or not all(encoded for _, encoded in entries):
             self._report_gap(replay, partial(self._channels.disconnect, reason))
             return
@@ -265,7 +303,7 @@ class MessageReplay(Service):
             self._messaging.skip_drain()
         for term, (rank, sharded, channel, payload) in missed:
             self._last[shard] = term, rank
-            if payload is None:
+            if payload is None or (term, rank) <= self._released.get(shard, (0, -1)):
                 self._report_gap(replay, partial(self._channels.disconnect_audience, reason, channel, sharded=sharded))
             else:
                 self._channels.deliver(channel, payload, sharded=sharded)

@@ -31,18 +31,18 @@ class RecentMessages(Generic[_T]):
         self._bytes = 0
 
     def add(self, position: int, item: _T, size_bytes: int) -> None:
-        now = self._now()
-        self._items.append((now, position, size_bytes + _ITEM_BYTES, item))
+        self._items.append((self._now(), position, size_bytes + _ITEM_BYTES, item))
         self._bytes += size_bytes + _ITEM_BYTES
-        self._trim(now)
+        self.trim()
 
     def current(self) -> tuple[int, list[_T]]:
         """Returns `after` and the items, oldest first."""
-        self._trim(self._now())
+        self.trim()
         return self.after, [each[-1] for each in self._items]
 
-    def _trim(self, now: float) -> None:
+    def trim(self) -> None:
+        """Drops the items that are too old or too many. Call it periodically."""
         items = self._items
-        while items and (self._bytes > KEPT_BYTES_MAX or items[0][0] < now - self._keep_s):
+        while items and (self._bytes > KEPT_BYTES_MAX or items[0][0] < self._now() - self._keep_s):
             _, self.after, size_bytes, _ = items.popleft()
             self._bytes -= size_bytes

@@ -205,25 +205,72 @@ def test_a_reply_waits_for_a_replay_only_until_its_deadline():
 @finds("replay_overtakes_invalidation")
 def test_a_replayed_message_follows_the_invalidation_of_its_script():
     with Sim(nodes=4) as sim:
-        subscriber, _ = listen(sim, "d", "key"), sim.hold(sources="a", targets="d")
-        sim.send("b", announce("1"))
-        sim.run(0.2)
-        sim.transfer(0, "b")
+        subscriber = listen(sim, "d", "key")
+        commit_unsent(sim, announce("1"), fault="dead machine")
         assert subscriber.replies(2) == [[b"invalidate", None], message("1")]
 
 
 # -- a leader's link
 
 
-def test_a_brief_cut_from_the_leader_loses_no_message():
+def test_a_brief_cut_from_the_leader_disconnects_only_those_who_have_missed_a_message():
+    with Sim() as sim:
+        subscriber, other, client = subscribe(sim, "c"), sim.connect("c"), sim.connect("b")
+        other("SUBSCRIBE weather")
+        sim.disconnect("a", "c")
+        client(announce("1"))
+        client("PUBLISH news 2")
+        sim.reconnect("a", "c")
+        assert subscriber.reply() == message("2")
+        assert is_disconnected(sim, subscriber)
+        assert not subscriber.socket.received
+        assert not is_disconnected(sim, other, 1)
+
+
+@finds("released_message_replayed")
+def test_a_successor_does_not_replay_a_message_that_a_later_one_has_overtaken():
+    with Sim() as sim:
+        subscriber, client = subscribe(sim, "c"), sim.connect("b")
+        silence = sim.hold(sources="a", targets="c")
+        client(announce("1"))
+        client("PUBLISH news 2")
+        sim.kill("a")
+        silence.discard()
+        assert subscriber.reply() == message("2")
+        assert is_disconnected(sim, subscriber)
+        assert not subscriber.socket.received
+
+
+def test_a_new_subscriber_gets_no_earlier_message_from_a_replay():
+    with Sim() as sim:
+        sim.disconnect("a", "c")
+        sim.call("a", announce("old"))
+        subscriber = subscribe(sim, "c")
+        sim.reconnect("a", "c")
+        sim.run(1)
+        assert not subscriber.socket.received
+
+
+@pytest.mark.parametrize("fault", ["partition", "freeze"])
+def test_a_former_leader_that_returns_disconnects_nobody(fault):
     with Sim() as sim:
         subscriber = subscribe(sim, "c")
+        sim.isolate("a") if fault == "partition" else sim["a"].pause(5)
+        sim.run(4.2)
+        sim.disconnect("a", "bc")
+        sim.run(1.5)
+        sim.heal()
+        sim.run(1)
         sim.call("a", announce("1"))
-        sim.disconnect("a", "c")
-        sim.call("a", announce("2"))
-        sim.reconnect("a", "c")
-        sim.call("a", announce("3"))
-        assert_gets([subscriber], "1", "2", "3")
+        assert_gets([subscriber], "1")
+
+
+def test_an_idle_replica_forgets_the_messages():
+    with Sim() as sim:
+        subscribe(sim, "c")
+        sim.call("a", announce("1"))
+        sim.run(recent_messages.LOGGED_KEEP_S + 1)
+        assert not sim.replica("b").machine.recent_messages._items
 
 
 def test_a_node_that_starts_does_not_deliver_earlier_messages():

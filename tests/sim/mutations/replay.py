@@ -52,6 +52,11 @@ def short_replay_accepted(replace: Replace) -> None:
         original(self, replace_fields(replay, after=0), *rest)
 
 
+@mutation("a replay delivers a message whose publisher has gone on")
+def released_message_replayed(replace: Replace) -> None:
+    replace(MessageReplay, "_on_released", lambda *_: None)
+
+
 @mutation("a replayed message without its payload is no gap")
 def missing_payload_ignored(replace: Replace) -> None:
     replace(Channels, "disconnect_audience", lambda *_, **__: None)
