@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.backup.directory import DirectoryDestination
-from tests.released.test_change_feed import changes
+from tests.released.change_feed import changes
 from tests.released.version import CURRENT, Program, cluster, restart
 from tests.support.archiving import archiving
 from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster

@@ -7,6 +7,7 @@ import pytest
 from respkv.raft.messages import ACK, APPEND
 from respkv.server.events.numbering import KEEP_S
 from respkv.server.events.peer_messages import (
+    CHANGED,
     DELIVER_SEQUENCE,
     LOGGED_PUBLISH,
     MESSAGE_NUMBERS,
@@ -204,9 +205,10 @@ def test_a_reply_waits_for_a_replay_only_until_its_deadline():
 
 @finds("replay_overtakes_invalidation")
 def test_a_replayed_message_follows_the_invalidation_of_its_script():
-    with Sim(nodes=4) as sim:
-        subscriber = listen(sim, "d", "key")
-        commit_unsent(sim, announce("1"), fault="dead machine")
+    with Sim(nodes=4, shards=2) as sim:
+        [first], [key] = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        subscriber, _ = listen(sim, "d", key), sim.hold(CHANGED, targets="d")
+        commit_unsent(sim, "MULTI", f"SET {first} 1", f"SET {key} 1", announce("1", key=key), "EXEC")
         assert subscriber.replies(2) == [[b"invalidate", None], message("1")]
 
 
@@ -344,8 +346,9 @@ def test_a_replay_that_does_not_reach_back_disconnects_the_subscribers():
         patch.setattr(recent_messages, "KEPT_BYTES_MAX", 2000)
         subscriber = subscribe(sim, "c")
         sim.disconnect("a", "c")
+        sim.call("a", announce("1"))
         for _ in range(3):
-            sim.call("a", announce("x" * 800))
+            sim.call("a", ["EVAL", "redis.call('PUBLISH', 'other', ARGV[1])", 0, "x" * 800])
         sim.reconnect("a", "c")
         assert is_disconnected(sim, subscriber, 0.5)
         assert "lacks a message" in sim.events("subscribers_disconnected")[0]["reason"]
