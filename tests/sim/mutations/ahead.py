@@ -11,6 +11,7 @@ from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.db import Db
 from respkv.keyspace.view import ReadView
 from respkv.keyspace.write_txn import WriteTxn
+from respkv.raft.timing import NEVER
 from respkv.server.events.notify import ShardObserver
 from respkv.shard.pipeline.leading import ahead
 from respkv.shard.pipeline.leading.ahead import EntriesInFlight
@@ -54,7 +55,7 @@ def _answer_at_once(proposer: Proposer, batches: list[Any]) -> None:
     proposal = proposer._inflight.proposals[proposer._group.log.last_index]
     proposal.batches = [batch for batch in proposal.batches if batch not in batches]
     proposer._inflight.unlogged += batches
-    proposer.unlogged._conditions.update(dict.fromkeys(batches, _Condition(None, 0)))
+    proposer.unlogged._conditions.update(dict.fromkeys(batches, _Condition(NEVER, 0)))
 
 
 @mutation("a write that has run ahead is answered before the entries that it saw", kinds=("counter",), **_FAILOVERS)
