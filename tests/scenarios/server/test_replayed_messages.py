@@ -192,6 +192,14 @@ def test_without_subscribers_no_reply_waits_for_the_replay():
         assert client.socket.wait(0.2) or client.has_reply
 
 
+def test_a_reply_that_a_frozen_leader_has_deferred_waits_only_for_the_replay():
+    with Sim() as sim:
+        subscriber = subscribe(sim, "c")
+        client = commit_unsent(sim, announce("1"), fault="dead machine")
+        assert client.socket.wait(1.2)
+        assert_gets([subscriber], "1")
+
+
 def test_a_reply_waits_for_a_replay_only_until_its_deadline():
     with Sim(cluster_timeout_ms=2000) as sim:
         subscribe(sim, "c")
