@@ -49,6 +49,7 @@ _NOT_MISLEADING: Final = bytes(range(256)).translate(None, b"+(=>~|%")
 _find_long_argument = re.compile(rb"\n\$(\d{4,9})\r").search
 _LONG_CHUNK_BYTES: Final = 8192  # from this size on, checking every byte costs more than parsing one command strictly
 _HEAD_BYTES: Final = 256  # has room for the name and the key that precede a value
+_TAIL_BYTES: Final = 1024  # has the start of the last command, if a long chunk consists of short ones
 _COUNTED_PAYLOAD_MAX: Final = 16  # in bytes per byte of framing; above that, encoding is faster than counting
 _STAR: Final = ord("*")
 _CR: Final = ord("\r")
@@ -100,13 +101,15 @@ class Parser:
         """The number of arguments parsed so far for the command that is still being received."""
         return self._strict.argument_count
 
-    def feed(self, data: bytes) -> list[list[bytes]]:
+    def feed(self, data: bytes, may_split: bool = True) -> list[list[bytes]]:
         """Consumes the next chunk of the stream and returns the commands that it completes, if any.
 
         Raises ProtocolError, which carries the commands that precede the malformed frame.
         """
         if not self.at_boundary or not data or data[0] != _STAR or len(data) > self._limits.safe_chunk_bytes:
             return self._feed_strict(data)
+        if len(data) >= _LONG_CHUNK_BYTES and may_split and (end := data.rfind(b"\r\n*", -_TAIL_BYTES)) > 0:
+            return self._feed_apart(data[: end + 2], data[end + 2 :])
         # Tests for + ( = > ~ | %. A loop would cost more than all seven tests, and `b"+" in data` is far slower than
         # testing for the byte value.
         ambiguous = 43 in data or 40 in data or 61 in data or 62 in data or 126 in data or 124 in data or 37 in data
@@ -136,6 +139,14 @@ class Parser:
         if ambiguous or not command:
             return self._validate(data, commands, payload, complete=bool(command))
         return commands
+
+    def _feed_apart(self, head: bytes, tail: bytes) -> list[list[bytes]]:
+        """Feeds a long chunk's last command separately. It is usually incomplete, and all would then be encoded."""
+        commands = self.feed(head, may_split=False)
+        try:
+            return commands + self.feed(tail)
+        except ProtocolError as error:
+            raise ProtocolError(error.text, commands + error.commands) from None
 
     def free_buffer(self) -> None:
         """Frees the fast tier's copy of the last chunk, which hiredis would keep until the next one."""

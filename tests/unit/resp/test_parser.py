@@ -4,6 +4,7 @@ import tracemalloc
 
 import pytest
 
+from respkv.resp import parser as parser_module
 from respkv.resp import strict
 from respkv.resp.encoder import encode_commands
 from respkv.resp.parser import _DECLARED_MAX, Limits, Parser, ProtocolError
@@ -348,3 +349,19 @@ def test_a_command_with_many_arguments_is_parsed_in_bulk_whatever_they_contain(o
 def test_the_last_of_many_arguments_is_checked(limits: Limits, header: bytes, text: str) -> None:
     data = b"*1501\r\n" + b"$1\r\na\r\n" * 1500 + header + b"\r\nmember\r\n"
     assert parsed(StrictParser(limits), [data]) == ([], f"Protocol error: {text}")
+
+
+@pytest.mark.parametrize("value", [b"value", b"\r\n*1\r\n$4\r\nPING"])
+def test_a_long_pipeline_may_end_anywhere(value: bytes) -> None:
+    commands = [[b"SET", b"key", value]] * 400
+    data = encode_commands(commands)
+    for end in range(len(data) - 80, len(data)):
+        assert parsed(Parser(Limits()), [data[:end], data[end:]]) == (commands, None)
+    assert parsed(Parser(Limits()), [data + b"*x\r\n"]) == (commands, "Protocol error: invalid multibulk length")
+
+
+def test_a_long_pipeline_that_ends_within_a_command_is_not_encoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    encoded = []
+    monkeypatch.setattr(parser_module, "encode_commands", lambda each: encoded.extend(each) or encode_commands(each))
+    assert Parser(Limits()).feed(encode_commands([SET] * 400)[:-3]) == [SET] * 399
+    assert not encoded
