@@ -96,7 +96,8 @@ def test_counts_follow_clients_links_and_restarts(sim):
     assert audience(sim) == 2
     sim.reconnect("a", "c")
     sim.run(0.1)
-    assert audience(sim) == 3
+    assert audience(sim) == 2  # the subscriber on c has missed a message
+    subscriber(sim, "c", "PSUBSCRIBE n*")
     subscriber(sim, "c")
     assert audience(sim) == 4
     sim.transfer(0, "b")
