@@ -389,10 +389,9 @@ class InFlightBatches:
         `leads_in` is the term in which this node leads, or -1 if it does not.
         """
         self.queue, self.unlogged = self.unlogged + self.queue, []
-        for batch in [*self.queue, *self.throttled]:
+        for batch in self.queue.copy():
             if batch.origin is not None and batch.origin.term != leads_in:
-                if self.throttled.pop(batch, None) is None:
-                    self.queue.remove(batch)
+                self.queue.remove(batch)
                 self._refuse(batch)
 
     def fail_queue(self, error: RespError) -> None:

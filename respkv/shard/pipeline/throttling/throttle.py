@@ -4,8 +4,7 @@ An *indexed write* is a command that may change a document of an index. While th
 throttled (`respkv.shard.pipeline.throttling.turns`).
 
 Each node throttles its own clients' batches, by the backlog of its own replica and by that of the leader, which reports
-it from twice the limit on. The leader cannot tell the clients of a forwarded batch apart, so it throttles only the
-batches of nodes that do not understand the report. A throttled batch times out only if indexing makes no progress.
+it from twice the limit on. A throttled batch times out only if indexing makes no progress.
 """
 
 from __future__ import annotations
@@ -95,17 +94,17 @@ class IndexThrottle:
             self.is_active = bool(self._awaited or self._behind())
         return self.is_active
 
-    def written_by(self, batch: ClientBatch, commands: list[list[bytes]]) -> tuple[frozenset[bytes], bool]:
+    def written_by(self, commands: list[list[bytes]]) -> tuple[frozenset[bytes], bool]:
         """Returns the busy indexes that `commands` of a new batch write to, and whether they must wait for one."""
         if not self.is_active:
             return frozenset(), False
-        indexes = self._own_backlogs(1 if batch.origin is None else _FORWARDED_BACKLOG_MAX) + self._reported
+        indexes = self._own_backlogs() + self._reported
         written = [each for each in indexes if any(_is_indexed(args, each) for args in commands)]
         names = frozenset(each.name for each in written)
         if not self._awaited:
             self._released_at, self._least_backlog = self._batcher.now(), inf
-        # A local batch also waits its turn, so that new clients cannot starve those that are throttled.
-        must_wait = any(each.size > 1 for each in written) or (batch.origin is None and bool(names & self._awaited))
+        # A batch also waits its turn, so that new clients cannot starve those that are throttled.
+        must_wait = any(each.size > 1 for each in written) or bool(names & self._awaited)
         if must_wait:
             self._awaited |= names
         return names, must_wait
@@ -137,10 +136,8 @@ class IndexThrottle:
         own_max: float = 1
         if self._batcher.now() > self._released_at + _STARVED_AFTER_S:  # other nodes may keep this replica behind
             own_max = _FORWARDED_BACKLOG_MAX if self._leadership.leads_in(-1) else inf
-        behind, far_behind = (
-            {each.name for each in self._behind(limit)} for limit in (own_max, _FORWARDED_BACKLOG_MAX)
-        )
-        return {batch for batch, names in written.items() if names & (behind if batch.origin is None else far_behind)}
+        behind = {each.name for each in self._behind(own_max)}
+        return {batch for batch, names in written.items() if names & behind}
 
     def release(self, batch: ClientBatch) -> float:
         """Notes that a batch with indexed writes gets its turn. Returns the share of the turn that it fills."""

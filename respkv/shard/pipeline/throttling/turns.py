@@ -2,7 +2,8 @@
 
 A sender's commands are *throttled* if they are costly (`respkv.shard.overload`), write to a search index that is behind
 (`respkv.shard.pipeline.throttling.throttle`), or follow throttled ones or many unread replies. Other senders overtake
-them. A throttled batch has one sender, and follows all commands of that sender that are queued or in flight.
+them. A throttled batch has one sender, and follows all commands of that sender that are queued or in flight. A batch
+that another node has forwarded is never throttled, because the leader cannot tell its clients apart.
 
 A turn takes about as many throttled commands as one execution has time for. Each node has one turn in flight, so the
 leader's queue stays short, and the node that first learns of a client's departure can still drop its commands.
@@ -35,7 +36,6 @@ from respkv.shard.state.scripts import runs_scripts
 
 _TURN_SHARE: Final = 0.8  # of the time of an execution, so that most turns fit into one
 _DROPS_PER_TICK_MAX: Final = 10_000  # commands; dropping one takes as long as executing a cheap one
-_NOTIFY_EVERY_S: Final = 1.0
 
 _BySender = dict[Any, list[ClientBatch]]
 
@@ -75,12 +75,9 @@ class Turns:
         self._is_under_way = is_under_way
         self._line = Line(budget.now, budget.stats)
         self._turn: ClientBatch | None = None
-        self._awaited: dict[
-            ClientBatch, set[Any]
-        ] = {}  # batches under way, with the senders that are throttled meanwhile
+        self._awaited: dict[ClientBatch, set[Any]] = {}  # batches under way, and the senders throttled meanwhile
         self._senders: set[Any] = set()  # whose next commands must be throttled
         self._congested: set[Any] = set()  # whose queued commands `advance` must throttle
-        self._notify_at = 0.0
         self._leader: tuple[str, int] | None = None  # at the last tick
 
     @property
@@ -91,7 +88,7 @@ class Turns:
 
     def screen(self, batch: ClientBatch) -> bool:
         """Throttles those commands of a new batch that have to wait. Returns whether any are left for the queue."""
-        if not (self.throttle.applies_to(batch) or self._senders or self._budget.is_contended):
+        if not (self.throttle.applies_to(batch) or self._senders or self._budget.is_contended) or batch.origin:
             return True
         parts = self._take_waiting(batch, self._senders, is_new=True)
         self._inflight.throttled.update(parts)
@@ -128,9 +125,6 @@ class Turns:
     def _take_waiting(self, batch: ClientBatch, behind: set[Any], *, is_new: bool) -> dict[ClientBatch, Throttled]:
         """Moves the commands of each sender that has to wait to a batch of its own, which may be `batch` itself."""
         batch.screened_with = self._budget.costs.measurements
-        if batch.origin is not None:
-            throttled = self._line_up(batch, batch.origin.node, batch.commands, behind, is_new=is_new)
-            return {} if throttled is None else {batch: throttled}
         if not (
             (behind and not batch.senders.isdisjoint(behind))
             or (is_new and self.throttle.applies_to(batch))
@@ -159,8 +153,8 @@ class Turns:
         """Puts `sender` in line if its `commands` in `batch` have to wait, and returns what they wait for."""
         if sender == "" or (commands and all(args[0] in NEVER_HELD for args in commands)):  # the node's own work
             return None
-        indexes, is_throttled = self.throttle.written_by(batch, commands) if is_new else (frozenset(), False)
-        costs = list(map(self._budget.costs.of, commands)) if batch.origin is None else []
+        indexes, is_throttled = self.throttle.written_by(commands) if is_new else (frozenset(), False)
+        costs = list(map(self._budget.costs.of, commands))
         if not (sender in behind or is_throttled or (any(costs) and not batch.turn_s)):
             return None
         self._senders.add(sender)
@@ -259,7 +253,7 @@ class Turns:
         budget, total_s = self._budget, 0.0
         for count, args in enumerate(batch.commands):
             cost_s = budget.costs.of(args) or CHEAP_S
-            if total_s + cost_s > room_s and batch.origin is None and batch.may_end_after(count):
+            if total_s + cost_s > room_s and batch.may_end_after(count):
                 return count, total_s
             total_s += cost_s
             if cost_s > CHEAP_S or not count:
@@ -284,17 +278,13 @@ class Turns:
         if self._throttles_more_than(self.turn_s_max):  # keeps the costs through a long turn or an election
             self._budget.note_contention()
         for_index = set(self._split_throttled(self.throttle.waiting())[1])
-        has_indexed, is_notice_due = self.throttle.take_progress(), now >= self._notify_at
-        if is_notice_due:
-            self._notify_at = now + _NOTIFY_EVERY_S
+        has_indexed = self.throttle.take_progress()
         for batch in list(inflight.throttled):
             if has_indexed or batch in paused or (has_progress and batch not in for_index):
                 batch.deadline = max(batch.deadline, now + self._batcher.timeout_s)
             if batch.deadline <= now:
                 del inflight.throttled[batch]
                 inflight.fail(batch, errors.indexing_behind() if batch in for_index else not_applied())
-            elif is_notice_due:  # or a node that has forwarded it would report an unknown outcome
-                batch.callers[0].postpone()
         self.advance()
 
     def _restart_waits(self, batches: Iterable[ClientBatch], now: float) -> None:
@@ -332,4 +322,4 @@ class Turns:
 
 
 def _may_join(first: ClientBatch, other: ClientBatch) -> bool:
-    return first.slot_epoch == other.slot_epoch and not (first.origin or other.origin or first.body or other.body)
+    return first.slot_epoch == other.slot_epoch and not (first.body or other.body)
