@@ -66,7 +66,7 @@ class ClientRegistry(Mapping[int, Connection]):
         self.slow_path_reasons = self.in_cluster_view = 0
         self.watch_input = watch_input
         self._on_departure = on_departure
-        self._on_unsubscribe = on_unsubscribe
+        self.unsubscribe = on_unsubscribe
         self._on_remove = on_remove
         self._connections: dict[int, Connection] = {}
         self.capacity = ClientCapacity(config, self._connections, clock, probe_response)
@@ -76,6 +76,7 @@ class ClientRegistry(Mapping[int, Connection]):
         self.reply_memory = writer.memory
         self._message_bytes = message_bytes
         self.activity = ClientActivity(self.buffers)
+        self.activate = self.activity.activate
         # While `timeout` is set, a heap of when each client was last known not to be idle, with its ID.
         self._seen: list[tuple[float, int]] | None = None
 
@@ -110,17 +111,10 @@ class ClientRegistry(Mapping[int, Connection]):
         if self._seen is not None:
             heapq.heappush(self._seen, (session.last_at, session.id))
 
-    def activate(self, connection: Connection) -> None:
-        self.activity.activate(connection)
-
     def end_input(self, connection: Connection) -> None:
         """Handles a client that has closed its side, or whose connection is lost."""
         if connection.reply_queue or connection.flow.has_input:
             self._on_departure(connection)
-
-    def unsubscribe(self, connection: Connection) -> None:
-        """Stops all push messages to a client that has disconnected, has lost its permissions or has sent RESET."""
-        self._on_unsubscribe(connection)
 
     def remove(self, connection: Connection) -> None:
         """Forgets a client that has disconnected."""

@@ -32,7 +32,7 @@ def test_an_execution_is_suspended_in_the_state_of_its_reason(command, shards, s
         execution = prepare(sim)
         wire = sim.send("a", command)
         sim.run_until(lambda: execution.state is state)
-        assert (execution.is_suspended, execution.defers_raft_changes, execution.is_slow) == (True, True, is_slow)
+        assert (execution.is_suspended, execution.is_slow) == (True, is_slow)
         assert wire.reply() == reply
         assert execution.state is State.IDLE
-        assert not any([execution.is_suspended, execution.defers_raft_changes, execution.is_slow, execution.batches])
+        assert not any([execution.is_suspended, execution.is_slow, execution.batches])

@@ -126,7 +126,7 @@ def test_a_read_that_joins_an_entry_counts_as_in_flight():
         sim.run(0.01)
         sim.send("a", [b"APPEND", b"other", bytes(1000)])
         sim.run(0.01)
-        assert not sim.handle("a").reads
+        assert not sim.handle("a").reads.waiting
         reader.send("STRLEN log")
         assert not reader.socket.wait(0.01)
         acks.release()

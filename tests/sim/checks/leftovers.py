@@ -24,7 +24,7 @@ def leftovers(node: SimNode) -> list[str]:
             "senders that wait for a turn": handle.turns._senders,
             "forwarded": inflight.forwards,
             "proposed": inflight.proposals,
-            "reads": handle.reads,
+            "reads": handle.reads.waiting,
         }
         found += [f"shard {handle.shard}: {name}" for name, left in open_ones.items() if left]
         if len(handle.blocked):

@@ -109,17 +109,15 @@ class Forwarded(Caller):
             self.value_bytes += len(value)
         elif type(value) not in SCALARS and type(value) is not LargeBulk:  # `expect` has counted a `LargeBulk`
             size = size_of(value)
-            if is_large(size) and self._is_read(token) and overflows(self._undelivered_bytes(), size):
+            if is_large(size) and self._must_refuse(token, size):
                 value, size = backlog_full(), 0
             self.value_bytes += size
         if token < len(self._values):  # see `declines`
             self._values[token] = value
 
-    def _is_read(self, token: int) -> bool:
-        return self._kind is ReadResponse or can_read(self.commands[token])
-
-    def _undelivered_bytes(self) -> int:
-        return self.value_bytes + self._responder.backlog.undelivered_bytes(self._peer)
+    def _must_refuse(self, token: int, size: int) -> bool:
+        is_read = self._kind is ReadResponse or can_read(self.commands[token])
+        return is_read and overflows(self.value_bytes + self._responder.backlog.undelivered_bytes(self._peer), size)
 
     @property
     def count(self) -> int:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Final, NamedTuple
+from typing import Final
 
 from respkv.commands.core.table import Growth
 from respkv.keyspace.prefetch import all_of
@@ -43,19 +43,8 @@ class State(Enum):
     AWAITS_SHARD = auto()  # it needs a message from another shard of its round, or about its push sequence
 
 
-class _Rules(NamedTuple):
-    extends_deadlines: bool  # of its own batches and the queued ones
-    ends_on_hung_disk: bool  # so that its batches can time out, or go to the next leader
-
-
-_RULES: Final = {
-    State.IDLE: _Rules(extends_deadlines=False, ends_on_hung_disk=False),
-    # A leader that has lost its majority makes no progress, so the batches must time out.
-    State.AWAITS_LOG: _Rules(extends_deadlines=False, ends_on_hung_disk=False),
-    State.AWAITS_SLICE: _Rules(extends_deadlines=True, ends_on_hung_disk=False),
-    State.AWAITS_DISK: _Rules(extends_deadlines=True, ends_on_hung_disk=True),
-    State.AWAITS_SHARD: _Rules(extends_deadlines=True, ends_on_hung_disk=False),
-}
+# Not `AWAITS_LOG`: a leader that has lost its majority makes no progress, so the batches must time out.
+_EXTENDS_DEADLINES: Final = (State.AWAITS_SLICE, State.AWAITS_DISK, State.AWAITS_SHARD)
 
 
 class Execution:
@@ -64,7 +53,7 @@ class Execution:
     `set_busy` is called with a rule that rejects commands with BUSY while a long script runs, and with None afterwards.
 
     Attributes:
-        is_suspended: `state` is not `IDLE`. It is stored because each loop iteration reads it.
+        is_suspended: `state` is not `IDLE`. Leadership transfers and configuration entries then wait, or abandon it.
         batches: those of the suspended execution, which are neither queued nor proposed.
         upcoming: the next commands of an execution that has no batches, for prefetching.
     """
@@ -103,11 +92,6 @@ class Execution:
         self._notify_at = 0.0  # when to send the next delay notice to forwarding nodes
         self._lookahead: Fetch | None = None
         self._look_ahead_at = 0.0
-
-    @property
-    def defers_raft_changes(self) -> bool:
-        """Whether leadership transfers and configuration entries must wait for the execution, or abandon it."""
-        return self.is_suspended
 
     @property
     def is_slow(self) -> bool:
@@ -219,13 +203,13 @@ class Execution:
             self._wake()
 
     def _requeue(self) -> None:
-        batches, rules = self.batches, _RULES[self.state]
+        batches, state = self.batches, self.state
         self.in_flight.block_executions()
         self._machine.suspender.abandon()
         self._machine.discard_execution()  # it may have been suspended after its last command, while encoding replies
         self._end()
         self._inflight.put_back(batches)
-        if rules.extends_deadlines:
+        if state in _EXTENDS_DEADLINES:
             self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
         self._wake()
 
@@ -265,13 +249,12 @@ class Execution:
 
     def tick(self) -> None:
         """Extends the deadlines of the requests that wait for the execution, or abandons it so they time out."""
-        rules = _RULES[self.state]
-        if rules.ends_on_hung_disk and self._local.fetcher.is_hung:
+        if self.state is State.AWAITS_DISK and self._local.fetcher.is_hung:  # the next leader may serve its batches
             fetch, batches = self._machine.suspender.fetch, self.batches
             self.abandon()
             if len(batches) == 1:
                 batches[0].fetch = fetch
-        elif rules.extends_deadlines:
+        elif self.state in _EXTENDS_DEADLINES:
             self._fail_queue_if_busy()
             self.postpone_waiting()
         elif any(batch.deadline <= self._batcher.now() for batch in self.batches):

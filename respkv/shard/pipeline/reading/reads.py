@@ -164,9 +164,6 @@ class Reads:
         self._large_replies_until = float("-inf")
         self._near: set[str] = set()  # the nodes that have responded within `NEAR_S`
 
-    def __bool__(self) -> bool:
-        return bool(self.waiting)
-
     @property
     def are_immediate(self) -> bool:
         """Whether a read may be answered locally now: the leader lease holds and no earlier read waits."""
