@@ -141,7 +141,10 @@ class Parser:
         return commands
 
     def _feed_apart(self, head: bytes, tail: bytes) -> list[list[bytes]]:
-        """Feeds a long chunk's last command separately. It is usually incomplete, and all would then be encoded."""
+        """Parses the last command of a long chunk separately.
+
+        It is usually incomplete. To find where it starts, `_validate` would have to encode all the others again.
+        """
         commands = self.feed(head, may_split=False)
         try:
             return commands + self.feed(tail)

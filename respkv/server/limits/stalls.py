@@ -86,7 +86,7 @@ class Stalls:
             self._send(0)
 
     def _follow(self, work: object, may_stall: Callable[[], bool]) -> None:
-        """The time is limited, because a busy or blocked client always has a command in flight."""
+        """Keeps the announcement while `may_stall`, but at most for `STALL_S`: a busy client is never idle."""
         self._under_way[work] = self._now() + STALL_S, may_stall
 
     def _has_large_work(self) -> bool:
