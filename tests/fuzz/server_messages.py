@@ -43,7 +43,7 @@ def server_message(rng: Random, requests: list[int]) -> Sequence[Any]:
             [peer_messages.REPLAY, 0, *rng.choices(range(3), k=4), [[*rng.choices(range(4), k=2), logged]]],
             [peer_messages.PROGRESS, 0, *rng.choices(range(3), k=3)],
             [peer_messages.REPLAYED, 0, rng.randrange(3)],
-            [peer_messages.RELEASED, 0, *rng.choices(range(3), k=3)],
+            [peer_messages.OVERTAKEN, 0, *rng.choices(range(3), k=3)],
             [peer_messages.LAST_MESSAGES, 0, rng.choice(("n2", "n3")), rng.randrange(9), [[9, False, b"c", key]]],
             [peer_messages.MISSING_LINKS, 0, ["n3"]],
             [peer_messages.SCRIPT_READ, 0, mark, [key]],

@@ -9,7 +9,7 @@ the shard's messages, and the node delivers those that follow its last one. It n
 (`respkv.server.events.gaps`) if a replay does not reach back to its last progress, or lacks a payload that it needs.
 
 A leader does not wait for a node that is unlinked or silent. The publisher's later messages may then reach that node
-first, so the message is *released*: a replay must not deliver it, and it counts as a gap too.
+first, so the message is *overtaken*: a replay must not deliver it, and it counts as a gap too.
 
 An entry's messages are a MessagePack array of `[rank, sharded, channel, payload]`. The payload is nil if nobody
 subscribes, or beyond `LOGGED_BYTES_MAX`. If even the channels exceed that, the messages are an empty string.
@@ -36,10 +36,10 @@ from respkv.server.events.channels import Channels
 from respkv.server.events.follow_ups import DeferredReplies, Done, FollowUp
 from respkv.server.events.peer_messages import (
     LoggedPublish,
+    Overtaken,
     PeerMessages,
     Progress,
     Publish,
-    Released,
     Replay,
     Replayed,
 )
@@ -79,7 +79,7 @@ def publications_in(when_applied: Sequence[Done]) -> list[Publication]:
 class MessageReplay(Service):
     """Sends the messages and replays of the shards that this node leads, and delivers those of all shards."""
 
-    messages = (LoggedPublish, Replay, Progress, Replayed, Released)
+    messages = (LoggedPublish, Replay, Progress, Replayed, Overtaken)
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class MessageReplay(Service):
         self._members: set[str] = set()  # the other ones
         self._outdated: set[str] = set()  # the members that had protocol revision 5 on their last link
         self._terms: dict[tuple[str, int], int] = {}  # by leader and shard, that of the replay on the current link
-        self._released: dict[int, tuple[int, int]] = {}  # by shard, the term and the rank of the last such message
+        self._overtaken: dict[int, tuple[int, int]] = {}  # by shard, the term and the rank of the last `Overtaken`
         # By shard, as a leader:
         self._reported: dict[int, int] = {}  # the index in the last `Progress`
         self._unconfirmed: dict[int, int] = {}  # `Replayed` is due once this index is applied
@@ -115,6 +115,11 @@ class MessageReplay(Service):
 
     # -- as a leader
 
+    @property
+    def has_unlinked_member(self) -> bool:
+        """Whether a member has no link to this node, which therefore does not know of its subscribers."""
+        return not self._members.issubset(self._messenger.peers)
+
     def encode(self, shard: int, when_applied: Sequence[Done]) -> bytes | None:
         """Implements `ServerHooks.encode_messages`."""
         publications, term = publications_in(when_applied), self._handles[shard].leadership.term
@@ -124,8 +129,7 @@ class MessageReplay(Service):
             return None
         if sum(len(each.channel) + _FRAMING_BYTES for each in publications) > LOGGED_BYTES_MAX:
             return b""
-        # A node without a link may have subscribers too.
-        is_wanted = self._messaging.has_subscribers or not self._members.issubset(self._messenger.peers)
+        is_wanted = self._messaging.has_subscribers or self.has_unlinked_member
         logged, free_bytes = [], LOGGED_BYTES_MAX if is_wanted else -1
         for each in publications:
             fits = len(each.payload) <= free_bytes
@@ -135,14 +139,12 @@ class MessageReplay(Service):
 
     def publish(self, publication: Publication, done: Done | None) -> None:
         """Sends a message whose entry is being applied, and calls `done` when the responsive nodes have it."""
-        peer_messages = self._peer_messages
+        peer_messages, was_marked = self._peer_messages, self._mark_if_overtaken(publication)
 
-        def finish() -> None:
-            if not self._members <= peer_messages.responsive_peers:
-                released = Released(0, publication.shard, publication.term, publication.rank)
-                peer_messages.notify_all(released)
-                self._on_released(released)
-            if done is not None:
+        def finish(done: Done) -> None:
+            if not was_marked and self._mark_if_overtaken(publication):  # a node has failed meanwhile
+                self._messaging.when_received(done)
+            else:
                 done()
 
         if not publication.is_in_sequence:
@@ -152,15 +154,25 @@ class MessageReplay(Service):
                 self._channels.deliver(publication.channel, publication.payload, sharded=publication.sharded)
             message = LoggedPublish(0, peer_messages.next_id(), *content, *place)
             if done is not None and not self._outdated:
-                peer_messages.ask(peer_messages.peers, message, lambda _: finish())
+                peer_messages.ask(peer_messages.peers, message, lambda _: finish(done))
                 return
             for peer in peer_messages.peers:
                 # Revision 5 needs no number either, because it disconnects its subscribers at any failure.
                 peer_messages.send(peer, Publish(0, 0, *content) if peer in self._outdated else message)
-        if done is None:
-            finish()
-        else:
-            self._messaging.when_received(finish)
+        if done is not None:
+            self._messaging.when_received(partial(finish, done))
+
+    def _mark_if_overtaken(self, publication: Publication) -> bool:
+        """Sends `Overtaken` and returns True if a member is unlinked or silent.
+
+        The publisher must wait until the peers have it, because any of them may send the next replay.
+        """
+        if self._members <= self._peer_messages.responsive_peers:
+            return False
+        notice = Overtaken(0, publication.shard, publication.term, publication.rank)
+        self._peer_messages.notify_all(notice)
+        self._on_overtaken(notice)
+        return True
 
     def on_term_applied(self, shard: int, index: int, term: int) -> None:
         """Implements `ServerHooks.on_term_applied`. The replay must precede the parts of the first execution."""
@@ -177,8 +189,8 @@ class MessageReplay(Service):
         return Replay(0, shard, term, after, through, entries)
 
     def _send_replay(self, peer: str, replay: Replay) -> None:
-        if (released := self._released.get(replay.led_shard)) is not None:
-            self._messenger.send(peer, Released(0, replay.led_shard, *released))
+        if (last := self._overtaken.get(replay.led_shard)) is not None:
+            self._messenger.send(peer, Overtaken(0, replay.led_shard, *last))
         self._messenger.send(peer, replay)
 
     def _confirm(self, shard: int) -> None:
@@ -249,7 +261,7 @@ class MessageReplay(Service):
         self._last[shard] = term, rank
         return True
 
-    def receive(self, peer: str, message: LoggedPublish | Replay | Progress | Replayed | Released) -> None:
+    def receive(self, peer: str, message: LoggedPublish | Replay | Progress | Replayed | Overtaken) -> None:
         match message:
             case LoggedPublish() if self.is_new(peer, message.led_shard, message.term, message.rank):
                 self._messaging.accept(peer, message)
@@ -259,14 +271,14 @@ class MessageReplay(Service):
                 self._on_replay(peer, message)
             case Progress():
                 self._on_progress(message)
-            case Released():
-                self._on_released(message)
+            case Overtaken():
+                self._on_overtaken(message)
             case Replayed():
                 self._deferred_replies.on_replayed(message.led_shard)
 
-    def _on_released(self, message: Released) -> None:
+    def _on_overtaken(self, message: Overtaken) -> None:
         place = message.term, message.rank
-        self._released[message.led_shard] = max(place, self._released.get(message.led_shard, place))
+        self._overtaken[message.led_shard] = max(place, self._overtaken.get(message.led_shard, place))
 
     def _on_progress(self, progress: Progress | Replay) -> None:
         if not self._outdated and progress.term >= self._last.get(progress.led_shard, (0, -1))[0]:
@@ -289,7 +301,7 @@ class MessageReplay(Service):
         """Delivers the messages of `replay` that follow the index `through` and the message `last`."""
         shard = replay.led_shard
         entries = [(term, encoded) for index, term, encoded in replay.entries if index > through]
-        reason = f"the replay of shard {shard} lacks a message that this node may have missed, or is too late"
+        reason = f"the replay of shard {shard} lacks a message that this node may have missed"
         if through < replay.after or not all(encoded for _, encoded in entries):
             self._report_gap(replay, partial(self._channels.disconnect, reason))
             return
@@ -303,8 +315,9 @@ class MessageReplay(Service):
             self._messaging.skip_drain()
         for term, (rank, sharded, channel, payload) in missed:
             self._last[shard] = term, rank
-            if payload is None or (term, rank) <= self._released.get(shard, (0, -1)):
-                self._report_gap(replay, partial(self._channels.disconnect_audience, reason, channel, sharded=sharded))
+            if payload is None or (term, rank) <= self._overtaken.get(shard, (0, -1)):
+                cause = reason if payload is None else f"later messages may have overtaken one of shard {shard}"
+                self._report_gap(replay, partial(self._channels.disconnect_audience, cause, channel, sharded=sharded))
             else:
                 self._channels.deliver(channel, payload, sharded=sharded)
 

@@ -52,5 +52,5 @@ class ScriptMessages:
             if shard == COORDINATOR_SHARD and self._sequences.is_enabled:
                 self._coordinator.submit_to_participants(step_args(SplitEffects(rank)))
         publication = Publication(self._replay, shard, rank, sharded, channel, payload, audience)
-        db.when_applied(FollowUp(position, publication) if remote else publication)
+        db.when_applied(FollowUp(position, publication) if remote or self._replay.has_unlinked_member else publication)
         return audience

@@ -11,6 +11,7 @@ from respkv.server.events.peer_messages import (
     DELIVER_SEQUENCE,
     LOGGED_PUBLISH,
     MESSAGE_NUMBERS,
+    OVERTAKEN,
     PROGRESS,
     PUBLISH,
     PUBSUB_QUERY,
@@ -237,7 +238,7 @@ def test_a_brief_cut_from_the_leader_disconnects_only_those_who_have_missed_a_me
         assert not is_disconnected(sim, other, 1)
 
 
-@finds("released_message_replayed")
+@finds("overtaken_message_replayed")
 def test_a_successor_does_not_replay_a_message_that_a_later_one_has_overtaken():
     with Sim() as sim:
         subscriber, client = subscribe(sim, "c"), sim.connect("b")
@@ -249,6 +250,19 @@ def test_a_successor_does_not_replay_a_message_that_a_later_one_has_overtaken():
         assert subscriber.reply() == message("2")
         assert is_disconnected(sim, subscriber)
         assert not subscriber.socket.received
+
+
+@pytest.mark.parametrize("options", [{}, NOTIFIES], ids=["alone", "in a sequence"])
+def test_a_publisher_continues_only_when_every_successor_knows_that_a_node_lacks_its_message(options):
+    with Sim(nodes=4, **options) as sim:
+        subscriber, client = subscribe(sim, "c"), sim.connect("d")
+        sim.disconnect("a", "c")
+        notice = sim.hold_from(OVERTAKEN, "a", "b")
+        client.send(announce("1"), "PUBLISH news 2")
+        sim.run(0.05)
+        sim.kill("a")
+        notice.discard()
+        assert_gets([subscriber], "1", "2")
 
 
 def test_a_new_subscriber_gets_no_earlier_message_from_a_replay():

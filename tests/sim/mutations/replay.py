@@ -52,9 +52,9 @@ def short_replay_accepted(replace: Replace) -> None:
         original(self, replace_fields(replay, after=0), *rest)
 
 
-@mutation("a replay delivers a message whose publisher has gone on")
-def released_message_replayed(replace: Replace) -> None:
-    replace(MessageReplay, "_on_released", lambda *_: None)
+@mutation("a replay delivers a message that later ones have overtaken")
+def overtaken_message_replayed(replace: Replace) -> None:
+    replace(MessageReplay, "_on_overtaken", lambda *_: None)
 
 
 @mutation("a replayed message without its payload is no gap")
