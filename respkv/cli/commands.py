@@ -21,7 +21,7 @@ from respkv.cli.connection import DEFAULT_URL, LIST_HELP, NO_TLS, TLS_HELP, TlsF
 from respkv.cli.credentials import AUTH_VARIABLE, redacted
 from respkv.cli.flags import VERSION_LINE
 from respkv.cli.output import print_error, refuse, resolve_path_argument
-from respkv.cli.server import known_flags
+from respkv.cli.server import CHECK_FLAG, known_flags
 from respkv.cli.urls import split_list
 from respkv.config import Option, options
 from respkv.config.redis import as_text
@@ -61,6 +61,11 @@ or the TOML file, in that order of precedence.
 A redis.conf and the flags of redis-server (--appendonly, --save, --loglevel,
 --logfile and others) are accepted too. Settings without effect are logged, and
 security settings that respkv cannot enforce are refused.
+
+--check-config prints what a start would refuse or warn of, and changes nothing,
+so the node may be running. The exit status is 0 unless a start would be refused.
+Given the machine.toml of `respkv cluster`, it checks each process. It does not
+look for corruption; `respkv check` does.
 """
 
 CLUSTER = """Runs a cluster on this machine, with one process per node.
@@ -357,11 +362,11 @@ def _password_advice(error: UnknownOptionError, words: Sequence[str]) -> str | N
     )
 
 
-def _server(**flags: str | None) -> int:
+def _server(*, check_config: bool = False, **flags: str | None) -> int:
     from respkv.cli import server
 
     given = {name.replace("_", "-"): value for name, value in flags.items() if value is not None}
-    return server.run(move_to_environment(given))
+    return (server.check if check_config else server.run)(move_to_environment(given))
 
 
 def _help_text(option: Option) -> str:
@@ -384,6 +389,8 @@ def _server_signature() -> inspect.Signature:
     about = "TOML file or redis.conf to read (also RESPKV_CONFIG)."
     file = Annotated[str | None, Parameter(name="--config", help=about, show_default=False)]
     parameters = [inspect.Parameter("config", kind, default=None, annotation=file)]
+    check = Annotated[bool, Parameter(name=CHECK_FLAG, help="Only check whether it would start.", show_default=False)]
+    parameters.append(inspect.Parameter("check_config", kind, default=False, annotation=check))
     for option in options().values():
         parameters.append(flag(option.flag[2:], _help_text(option)))
     parameters.append(flag("cluster-nodes", "All nodes: n1=10.0.0.1:6379,n2=10.0.0.2:6379,..."))

@@ -106,6 +106,27 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables, *, init_only: 
         return MachineSupervisor(configs, machine.config, removed, environ, tunables).run()
 
 
+def process_configs(file: Path) -> list[Config]:
+    """Returns the configurations that `run` would generate from the machine's `file`. Changes no files.
+
+    Raises ConfigError if it would refuse to start the processes.
+    """
+    directory = file.parent
+    cluster_files.check_directory(directory)
+    machine, newest = Machine(file, os.environ), _newest_map(directory)
+    saved_access.refuse_unread_passwords(machine.config)
+    numbers, _ = _processes(directory, machine, 0, newest)
+    files = machine.process_files(numbers, usable_bytes(), has_changed=newest is not None)
+    environ = process_environment(os.environ)
+    configs = [
+        load(directory / f"node-{number}" / "respkv.toml", environ, content=content.encode())
+        for number, content in files.items()
+    ]
+    if not any(running_pid(config.dir) for config in configs):
+        _check_shared_port(machine.config)
+    return configs
+
+
 @contextmanager
 def _locked(directory: Path) -> Iterator[None]:
     """Creates `directory` and locks it against a second supervisor. The nodes do not inherit the lock."""

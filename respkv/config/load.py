@@ -57,17 +57,21 @@ _NODE_TEXT: Final = re.compile(r"([^=]+)=(\[[^]]+\]|[^:]+):([0-9]+)")
 
 
 def load(
-    file: Path | None = None, environ: Mapping[str, str] | None = None, flags: Mapping[str, str] | None = None
+    file: Path | None = None,
+    environ: Mapping[str, str] | None = None,
+    flags: Mapping[str, str] | None = None,
+    content: bytes | None = None,
 ) -> Config:
     """Loads the configuration from all sources. Raises ConfigError.
 
     `flags` maps flag names without leading dashes to text: `{"cluster-port": "8001"}`. `environ` defaults to the
     process's environment. Warnings about values that are valid but probably unintended are in `Config.warnings`.
+    `content`, if given, is used instead of what `file` holds.
     """
     warnings: list[ConfigWarning] = []
     flags = dict(flags or {})
     includes = flags.pop("include").split("\n") if "include" in flags else []
-    files = [] if file is None else [(file, _read(file))]
+    files = [] if file is None else [(file, _read(file) if content is None else content)]
     if flags.pop(STDIN, None) is not None:
         files.append((Path("stdin"), _read_stdin()))
     environ = os.environ if environ is None else environ

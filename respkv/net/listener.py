@@ -209,6 +209,14 @@ async def listen_unix(
     return server
 
 
+def check_unix_path(path: Path) -> None:
+    """Raises ConfigError if `path` is a file other than a socket, or its directory is not writable."""
+    if path.parent.is_dir() and not os.access(path.parent, os.W_OK | os.X_OK):
+        raise cannot_listen("unixsocket", str(path), OSError(errno.EACCES, ""))
+    if path.exists() and not path.is_socket():
+        raise cannot_listen("unixsocket", str(path), OSError(errno.EADDRINUSE, ""))
+
+
 def cannot_listen(option: str, endpoint: str, error: OSError) -> ConfigError:
     """Converts a bind error to a ConfigError that names the option and the endpoint."""
     number = error.errno or 0

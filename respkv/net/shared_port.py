@@ -48,10 +48,10 @@ class SharedPort:
             bound = await open_each(addresses, port, OPTION, lambda host: self._bind(host, port, cluster))
             sockets = [sock for group in bound for sock in group]
             hosts = [sock.getsockname()[0] for sock in sockets]
-            await asyncio.to_thread(_check_listeners, hosts, port, cluster)
+            await asyncio.to_thread(check_listeners, hosts, port, cluster)
             for sock in sockets:
                 sock.listen(backlog)
-            await asyncio.to_thread(_check_listeners, hosts, port, cluster)
+            await asyncio.to_thread(check_listeners, hosts, port, cluster)
         except BaseException:
             self.close()
             raise
@@ -89,7 +89,7 @@ def _is_registered(cluster: str, inode: int) -> bool:
         return probe.connect_ex(_name(cluster, inode)) == 0
 
 
-def _check_listeners(hosts: Sequence[str], port: int, cluster: str) -> None:
+def check_listeners(hosts: Sequence[str], port: int, cluster: str) -> None:
     """Raises ConfigError if a socket that is not registered for `cluster` listens on `port` at any of `hosts`."""
     unknown = {inode for inode in _listeners_at(hosts, port) if not _is_registered(cluster, inode)}
     if unknown and unknown & _listeners_at(hosts, port):  # a process of this cluster may have just exited

@@ -37,12 +37,12 @@ async def join(config: Config, clock: Clock) -> ClusterMap:
         ConfigError: the node could not start with its configuration; the cluster has not been asked.
         StartError: the cluster has refused the node, or no member has answered.
     """
-    members = _members(config)
+    addresses = members(config)
     await _check_ports(config)
     deadline = clock.now() + GIVE_UP_S
     failures: dict[str, str] = {}
     while clock.now() < deadline:
-        for member in members:
+        for member in addresses:
             try:
                 return _ask(config, member)
             except ClientError as error:
@@ -56,10 +56,11 @@ async def join(config: Config, clock: Clock) -> ClusterMap:
     raise StartError(f"no member has accepted the node within {GIVE_UP_S:.0f} s ({reasons}). It is safe to try again.")
 
 
-def _members(config: Config) -> list[Address]:
+def members(config: Config) -> list[Address]:
+    """Returns the addresses in `config.join`. Raises ConfigError."""
     try:
-        members = [Address.parse(part.strip()) for part in config.join.split(",")]
-        return [member.with_node_tls(config) if member.tls else member for member in members]
+        listed = [Address.parse(part.strip()) for part in config.join.split(",")]
+        return [member.with_node_tls(config) if member.tls else member for member in listed]
     except TlsOptionError as error:
         raise ConfigError("join", str(error)) from None
     except ValueError:

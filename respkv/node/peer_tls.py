@@ -53,11 +53,19 @@ async def refuse_if_cut_off(config: Config, changed_map: ClusterMap | None, tuna
         )
 
 
-async def _ask(config: Config, member: Node, context: ssl.SSLContext, tunables: Tunables) -> _Answer:
+async def has_running_member(config: Config, tunables: Tunables) -> bool:
+    """Whether another of the configured nodes proves that it has the cluster secret."""
+    others = [member for member in Topology.from_config(config).nodes if member.id != config.node]
+    context = None if config.tls_cluster == "no" else tls.for_peers(config, dials=True)
+    answers = await asyncio.gather(*(_ask(config, member, context, tunables) for member in others))
+    return any(answer is not _Answer.NONE for answer in answers)
+
+
+async def _ask(config: Config, member: Node, context: ssl.SSLContext | None, tunables: Tunables) -> _Answer:
     with suppress(OSError, HandshakeError):
         async with asyncio.timeout(tunables.link_handshake_s):
             with suppress(OSError):
-                if await _has_secret(config, member, context, tunables):
+                if context is not None and await _has_secret(config, member, context, tunables):
                     return _Answer.TLS
             if await _has_secret(config, member, None, tunables):
                 return _Answer.PLAINTEXT

@@ -22,7 +22,7 @@ from respkv.cluster import map_store
 from respkv.cluster.join import missing_join
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
-from respkv.cluster.topology import Node, Topology
+from respkv.cluster.topology import Node, Shard, Topology
 from respkv.config import Config, ConfigError
 from respkv.config.advice import cluster_warnings, missing_join_warning
 from respkv.config.guessable import NEW_SECRET_NEEDED, is_example_secret, may_bootstrap
@@ -105,6 +105,18 @@ def discard_guess(directory: Path, disk: Disk) -> None:
         if path.name != "lock":
             remove_tree(path)
     disk.sync_dir(journal)
+
+
+def inspect(
+    config: Config, configured: Topology, joined: ClusterMap | None = None
+) -> tuple[StoredMap, manifest.Manifest, list[Shard]]:
+    """Returns the cluster map and the manifest to start with, and the node's shards that have data to lose.
+
+    The arguments are those of `load_map`. Writes no files. Raises WrongDirectory.
+    """
+    stored = load_map(config.dir, configured, joined)
+    found = manifest.inspect(config.dir, stored.map, config.node)
+    return stored, found, [shard for shard in stored.map.topology.shards_of(config.node) if shard.tokens]
 
 
 def load_map(directory: Path, configured: Topology, joined: ClusterMap | None = None) -> StoredMap:

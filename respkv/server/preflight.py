@@ -5,7 +5,9 @@ Addresses and ports are validated when the listeners bind them.
 
 from __future__ import annotations
 
+import errno
 import os
+from pathlib import Path
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.acl.users import UsersError
@@ -21,7 +23,7 @@ from respkv.system.clock import SYSTEM_CLOCK
 
 
 def check(config: Config) -> None:
-    """Validates the configuration and creates the data directory. Raises ConfigError."""
+    """Validates the configuration. Changes no files. Raises ConfigError."""
     renamed(config.rename_command)
     check_users(config)
     tls.load(config)
@@ -64,12 +66,29 @@ def check_users(config: Config) -> None:
         )
 
 
+def check_log_file(file: Path) -> None:
+    """Raises ConfigError if the node could not append to `file`, or create it. Changes no files."""
+    if not os.path.isdir(file.parent):  # noqa: PTH112 - never raises
+        raise ConfigError("log-file", f"{file}: {os.strerror(errno.ENOENT)}")
+    if os.path.isdir(file):  # noqa: PTH112
+        raise ConfigError("log-file", f"{file}: {os.strerror(errno.EISDIR)}")
+    if not os.access(file if os.path.lexists(file) else file.parent, os.W_OK):
+        raise ConfigError("log-file", f"{file}: {os.strerror(errno.EACCES)}")
+
+
 def _check_directory(config: Config) -> None:
+    """Checks the data directory, or else the one in which the node would create it."""
+    directory = config.dir
+    nearest = next(path for path in (directory, *directory.absolute().parents) if os.path.lexists(path))
+    if not nearest.is_dir():
+        raise ConfigError("dir", f"{directory}: not a directory")
+    if not os.access(nearest, os.R_OK | os.W_OK | os.X_OK):
+        raise ConfigError("dir", f"{nearest}: not readable and writable by this user; change its owner or mode")
+
+
+def create_directory(config: Config) -> None:
+    """Creates the data directory if it is missing. Raises ConfigError."""
     try:
         make_directory(config.dir)
-    except FileExistsError:
-        raise ConfigError("dir", f"{config.dir}: not a directory") from None
     except OSError as error:
         raise ConfigError("dir", f"{config.dir}: {error.strerror}") from None
-    if not os.access(config.dir, os.R_OK | os.W_OK | os.X_OK):
-        raise ConfigError("dir", f"{config.dir}: not readable and writable by this user; change its owner or mode")

@@ -379,6 +379,18 @@ def tcp_listeners(port: int) -> list[tuple[IPv4Address | IPv6Address, int]]:
     return found
 
 
+def may_listen_on(pid: int, port: int) -> bool:
+    """Whether process `pid` listens on a TCP port. It returns True if /proc does not show the process's sockets."""
+    sockets = set()
+    try:
+        for descriptor in (PROC / str(pid) / "fd").iterdir():
+            with suppress(FileNotFoundError):  # it was closed meanwhile
+                sockets.add(str(descriptor.readlink()))
+    except OSError:
+        return True
+    return any(f"socket:[{inode}]" in sockets for _, inode in tcp_listeners(port))
+
+
 def _tcp_sockets() -> list[list[str]]:
     """The rows of /proc/net/tcp and tcp6, split into columns."""
     try:

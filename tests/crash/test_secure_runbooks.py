@@ -55,6 +55,7 @@ def found_and_upgrade(site: SecureSite) -> None:
         site.run(name, "pip install /usr/src/respkv-0.10.0; systemctl start respkv")
     site.members = FOUNDERS.split()
     site["n1"].write_keys()
+    site.follow("Check the nodes")
     site.follow("Upgrade the nodes")
     site.follow("Roll back")
     site.follow("Upgrade the nodes")

@@ -47,7 +47,7 @@ def startup_error(flags: dict[str, str]) -> str:
         ),
         ({"unixsocket": "none/socket"}, "unixsocket: none/socket: no such directory"),
         ({"dir": "junk"}, "dir: junk: not a directory"),
-        ({"dir": "junk/data"}, "dir: junk/data: Not a directory"),
+        ({"dir": "junk/data"}, "dir: junk/data: not a directory"),
     ],
 )
 def test_invalid_settings_are_reported_before_any_file_is_created(
@@ -71,7 +71,7 @@ def test_tls_ca_cert_dir_must_exist(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_valid_settings_pass(tmp_path: Path) -> None:
     flags = {"dir": str(tmp_path / "new" / "data"), "user": "foo on +get", "rename-command": 'FLUSHALL ""'}
     preflight.check(load(environ={}, flags=flags | {"unixsocket": str(tmp_path / "socket")}))
-    assert (tmp_path / "new" / "data").is_dir()
+    assert not list(tmp_path.iterdir())
 
 
 def server(directory: Path, *flags: str) -> subprocess.CompletedProcess[str]:

@@ -41,16 +41,11 @@ def prepare_directory(config: Config) -> None:
     needed, or if it cannot run as a single node; JournalInUse if another process has locked it; and StorageError or
     OSError if its files cannot be read or written.
     """
-    layout.check_for_node(config)
-    refounding.refuse_if_marked(config)
     directory, disk = config.dir, Disk()
+    if (cluster_map := detachment_map(config)) is None:
+        _check_restored_copy(config)
+        return
     pending = _pending_detachment(directory)
-    cluster_map = startup.changed_map(directory) if pending is None else pending.plan.map
-    if cluster_map is None:
-        return
-    if pending is None and not _is_copy_run_alone(config, cluster_map):
-        _check_restored_copy(config, cluster_map)
-        return
     manifest.refuse_newer_formats(directory)
     with rewrite.locked(directory):
         contents = read_contents(directory, cluster_map.topology)
@@ -60,6 +55,16 @@ def prepare_directory(config: Config) -> None:
         rewrite.finish(directory, pending, contents, disk)
     reason = "it runs as a single node and cannot rejoin"
     log.warning("directory_detached", dir=str(directory), reason=reason, empty_shards=list(pending.plan.recreated))
+
+
+def detachment_map(config: Config) -> ClusterMap | None:
+    """Returns the directory's cluster map if a start would detach it. Changes nothing. Raises WrongDirectory."""
+    layout.check_for_node(config)
+    refounding.refuse_if_marked(config)
+    if (pending := _pending_detachment(config.dir)) is not None:
+        return pending.plan.map
+    cluster_map = startup.changed_map(config.dir)
+    return cluster_map if cluster_map is not None and _is_copy_run_alone(config, cluster_map) else None
 
 
 def refuse_unusable(directory: Path) -> None:
@@ -91,8 +96,10 @@ def _is_copy_run_alone(config: Config, cluster_map: ClusterMap) -> bool:
     return stored is not None and not manifest.is_original(config.dir, stored)
 
 
-def _check_restored_copy(config: Config, cluster_map: ClusterMap) -> None:
+def _check_restored_copy(config: Config) -> None:
     """Raises WrongDirectory if the directory is another node's backup whose shards disagree with its map on slots."""
+    if (cluster_map := startup.changed_map(config.dir)) is None:
+        return
     topology, stored = cluster_map.topology, manifest.read(config.dir)
     is_restored = stored is not None and stored.node != config.node and config.node in cluster_map.node_ids
     if not is_restored or not any(shard.slot_epoch for shard in topology.shards):

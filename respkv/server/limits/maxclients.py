@@ -24,6 +24,13 @@ log = structlog.get_logger()
 _FULL: Final = Restriction(errors.misconf("more data files need a higher 'ulimit -n'"), Growth.ADDS)
 
 
+def warn_if_reduced(configured: int, budget: int) -> None:
+    """Logs a warning if a starting node has descriptors for only `budget` of the `configured` connections."""
+    if budget < configured:
+        counts = {"wanted": configured, "maxclients": budget, "open_files_max": fd_budget.allowed()}
+        log.warning("maxclients_reduced", **counts, hint="increase 'ulimit -n'")
+
+
 class ConnectionLimit:
     """Adjusts one node's `maxclients` to the number of data files in its `replicas`, which may change in place.
 
@@ -43,9 +50,7 @@ class ConnectionLimit:
         live.guard(self._check)
         live.watch(self._on_config_change)
         self.poll()
-        if self._effective < self._configured:
-            counts = {"wanted": self._configured, "maxclients": self._effective, "open_files_max": fd_budget.allowed()}
-            log.warning("maxclients_reduced", **counts, hint="increase 'ulimit -n'")
+        warn_if_reduced(self._configured, self.budget)
 
     def poll(self) -> None:
         """Recomputes the limit. Call several times per second, as data files are created and merged."""

@@ -68,17 +68,8 @@ def open_journal(
     directory = config.dir / "journal"
     alone = any(len(shard.replicas) == 1 for shard in shards)
     voter_status = VoterStatus.VOTER if alone else VoterStatus.NEW
-    if not list_segments(directory):
-        held = [shard.id for shard in shards if (config.dir / f"shard-{shard.id}").exists()]
-        if held and alone:
-            newest = read_receipt(directory).newest
-            file = segment_path(directory, newest) if newest else directory
-            raise StartError(
-                f"{file}: offset 0: the segments are missing, but there are data of shards {held}. {JOURNAL_LOST}"
-            )
-        if held or journal_existed(directory):
-            log.error("replica_damaged", file=str(directory), offset=0, reason="the journal's segments are missing")
-            voter_status = VoterStatus.STRANGER
+    if check_segments(config.dir, shards):
+        voter_status = VoterStatus.STRANGER
 
     def locked() -> None:
         remove_leftovers(config.dir)
@@ -115,6 +106,26 @@ def open_journal(
         _log_corruption(journal.corruption)
         log.info("journal_salvaged", missing_entries=sum(len(each.missing) for each in journal.logs.values()))
     return journal
+
+
+def check_segments(data_directory: Path, shards: Sequence[Shard]) -> bool:
+    """Returns whether the journal has lost all its segments, and logs that. Changes nothing.
+
+    Raises StartError if it has, and one of the node's `shards` has no other replica.
+    """
+    directory = data_directory / "journal"
+    if list_segments(directory):
+        return False
+    held = [shard.id for shard in shards if (data_directory / f"shard-{shard.id}").exists()]
+    if held and any(len(shard.replicas) == 1 for shard in shards):
+        newest = read_receipt(directory).newest
+        file = segment_path(directory, newest) if newest else directory
+        raise StartError(
+            f"{file}: offset 0: the segments are missing, but there are data of shards {held}. {JOURNAL_LOST}"
+        )
+    if is_lost := bool(held) or journal_existed(directory):
+        log.error("replica_damaged", file=str(directory), offset=0, reason="the journal's segments are missing")
+    return is_lost
 
 
 def _give_up(corruption: JournalCorrupt, disk: Disk, directory: Path) -> Reading:

@@ -17,7 +17,7 @@ from respkv.config import load
 from respkv.constants.tunables import DEFAULT_TUNABLES
 from respkv.node.core import NodeCore
 from respkv.node.heap import free_closed_engines
-from respkv.node.node import Node, _log_cannot_start
+from respkv.node.node import Node, log_cannot_start
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.segment import JournalCorrupt
@@ -111,7 +111,7 @@ def test_a_failure_while_handling_a_link_event_is_fatal() -> None:
 )
 def test_a_storage_error_at_startup_is_logged_with_a_remedy(error: Exception, remedy: str) -> None:
     with capture_logs() as logs:
-        _log_cannot_start(error)
+        log_cannot_start(error)
     assert logs[0]["error"].startswith(str(error))
     assert remedy in logs[0]["error"]
 
