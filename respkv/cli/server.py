@@ -110,21 +110,20 @@ def _check_options(config: Config, *, is_for_other_user: bool = False) -> None:
     from respkv.scripting import has_lua, missing_lua_warning
     from respkv.server import preflight
 
-    logger = log.get_logger()
     for warning in config.warnings:
-        logger.warning("config_remark", option=warning.option, reason=warning.reason)
+        log.get_logger().warning("config_remark", option=warning.option, reason=warning.reason)
     if config.appendfsync != "always":
         reason = (
             f"with {config.appendfsync}, a power failure can lose acknowledged writes; "
             "the default, always, syncs each write before it is acknowledged"
         )
-        logger.warning("reduced_durability", option="appendfsync", reason=reason)
+        log.get_logger().warning("reduced_durability", option="appendfsync", reason=reason)
     if config.enable_scripts and not has_lua():
-        logger.warning("config_remark", option="enable-scripts", reason=missing_lua_warning([config.node]))
+        log.get_logger().warning("config_remark", option="enable-scripts", reason=missing_lua_warning([config.node]))
     if config.shared_port:
         shared_port.check_supported(shared_port.OPTION)
     engines.check_startup(config)
     preflight.check(config)
     for option, reason in preflight.warnings(config).items():
         if not (option == "dir" and is_for_other_user):
-            logger.warning("unsafe_configuration", option=option, reason=reason)
+            log.get_logger().warning("unsafe_configuration", option=option, reason=reason)
