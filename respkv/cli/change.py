@@ -270,4 +270,5 @@ def _summary(status: ClusterStatus) -> list[str]:
         lines.append(f"no change is running; the last one, `{last.title}`, {ending}")
     else:
         lines.append("no change is running")
+    lines += dict.fromkeys(node.outlook for node in status.nodes if node.outlook)
     return lines + [f"warning: {warning}" for warning in status.warnings]

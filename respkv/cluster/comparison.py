@@ -41,8 +41,8 @@ class Comparison(Struct, frozen=True):
 
     Attributes:
         request: the id of the CLUSTER VERIFY START request that started it; 0 for a background comparison.
-        replicas: the Raft voters that have taken part in every bucket range so far.
-        skipped: the other voters, each with the reason.
+        replicas: the Raft voters, and any non-voter that is being verified, that have taken part in every range so far.
+        skipped: the others, each with the reason.
         keys, keys_total: the stored keys compared so far, and their total at the start. Both include internal keys.
         finished_ms: Unix time; 0 while it runs.
         keys_read: the keys of the current range that the leader has read so far.

@@ -17,6 +17,7 @@ from respkv.cluster.topology import Node
 from respkv.control.status import ChangeStatus, ClusterStatus, MemberStatus, ShardStatus
 
 _SHARD_PREFIX: Final = "members_shard"
+_OUTLOOK_PREFIX: Final = "outlook_"
 
 
 def to_info(status: ClusterStatus) -> dict[str, object]:
@@ -53,6 +54,8 @@ def to_info(status: ClusterStatus) -> dict[str, object]:
             f"peer_port={node.peer_port},tls_port={node.tls_port},zone={node.zone},version={node.version or 0},"
             f"state={'up' if node.is_alive else 'down'},since_ms={node.since_ms}"
         ) + (f",recorded={node.recorded}" if node.recorded else "")
+        if node.outlook:
+            fields[_OUTLOOK_PREFIX + node.id] = node.outlook
     for shard in status.shards:
         fields[f"{_SHARD_PREFIX}{shard.id}"] = (
             f"leader={shard.leader or ''},voters={'+'.join(shard.voters)},"
@@ -73,7 +76,7 @@ def from_info(info: Mapping[str, str]) -> ClusterStatus | None:
             revision=int(info["map_revision"]),
             epoch=int(info["epoch"]),
             version=int(info["cluster_version"]),
-            nodes=tuple(map(_member, _numbered(info, "member"))),
+            nodes=tuple(_member(values, info) for values in _numbered(info, "member")),
             removed=_ids(info["members_removed"]),
             shards=tuple(_shard(name, line) for name, line in info.items() if name.startswith(_SHARD_PREFIX)),
             removed_shards=tuple(map(int, _ids(info["shards_removed"]))),
@@ -99,7 +102,7 @@ def _ids(joined: str) -> tuple[str, ...]:
     return tuple(filter(None, joined.split("+")))
 
 
-def _member(values: dict[str, str]) -> MemberStatus:
+def _member(values: dict[str, str], info: Mapping[str, str]) -> MemberStatus:
     node = Node(values["id"], values["host"], *(int(values[name]) for name in ("port", "cluster_port", "peer_port")))
     return MemberStatus(
         **asdict(node),
@@ -110,6 +113,7 @@ def _member(values: dict[str, str]) -> MemberStatus:
         is_alive=values["state"] == "up",
         since_ms=int(values["since_ms"]),
         recorded=values.get("recorded", ""),
+        outlook=info.get(_OUTLOOK_PREFIX + node.id, ""),
     )
 
 

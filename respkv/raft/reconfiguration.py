@@ -33,6 +33,8 @@ class Member(NamedTuple):
             wiped or new.
         lag: the number of entries that it has not acknowledged.
         is_repair_source: its replica may have data intact that another replica is waiting for.
+        why_unverified: for a non-voter whose data must be verified before its promotion, a clause such as "is being
+            compared"; otherwise empty.
     """
 
     is_connected: bool = False
@@ -42,6 +44,7 @@ class Member(NamedTuple):
     incarnation: str = ""
     lag: int = 0
     is_repair_source: bool = False
+    why_unverified: str = ""
 
     @property
     def is_healthy(self) -> bool:
@@ -169,6 +172,9 @@ def _promote(situation: Situation) -> Step | None:
     if len(ready) < count:
         name = next(name for name in current.non_voters if name not in ready)
         return Wait(f"New replica {name} {_why_not_caught_up(members[name])}.")
+    for name in ready:
+        if reason := members[name].why_unverified:
+            return Wait(f"New replica {name} {reason}.")
     voters = current.voters | {name: current.non_voters[name] for name in ready}
     if not has_quorum(voters, members):
         return _no_quorum(f"Promoting {' and '.join(ready)}", voters, members)

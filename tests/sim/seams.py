@@ -42,6 +42,7 @@ from respkv.storage.bitcask import live as live_module
 from respkv.storage.bitcask import maintenance as cask_maintenance_module
 from respkv.storage.bitcask.table import walk
 from respkv.storage.errors import Damaged
+from respkv.system import memory
 from tests.sim import rocksdb_engine
 from tests.sim.checks.catalog import Check
 from tests.sim.checks.intact_copies import lacks_intact_copy
@@ -212,6 +213,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
             for module in (rows, bloom_filters, process)
         ),
         (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ between simulations
+        (memory, "process_memory", lambda: memory.ProcessMemory(0, 0, 0)),  # so does the memory of the one process
     ]
     if world.parameters.rocksdb_nodes:
         seams += rocksdb_engine.seams(SimOs(world.rng))

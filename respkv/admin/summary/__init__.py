@@ -1,6 +1,6 @@
 """The *summary*: one description of the cluster, merged from what its nodes report.
 
-`document` has its structs, `merging` fills them in, and `advice` words its warnings and notes.
+`document` has its structs, `merging` fills them in, and `advice` and `redundancy` word its warnings and notes.
 """
 
 from respkv.admin.summary.document import NodeSummary, ReplicaSummary, Summary

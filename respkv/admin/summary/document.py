@@ -51,6 +51,8 @@ class ShardSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         target: the nodes that the cluster map assigns to it, which differ from `voters` during a change.
+        failures_tolerated: how many more voters may fail before it loses its majority, or has to wait for one that is
+            catching up.
         slots: the number of hash slots that it owns.
         commands: a counter of the commands that the leader has received. It is comparable only under the same leader.
         keys, bytes: the leader's key count and data size, or else those of the most up-to-date replica.
@@ -66,6 +68,7 @@ class ShardSummary(msgspec.Struct, frozen=True, kw_only=True):
     non_voters: tuple[str, ...] | None
     target: tuple[str, ...] | None
     has_majority: bool | None
+    failures_tolerated: int | None
     slots: int | None
     commands: int | None
     keys: int | None

@@ -18,7 +18,7 @@ from respkv.admin.overview import (
     find_mismatches,
     find_warnings,
 )
-from respkv.admin.summary import advice
+from respkv.admin.summary import advice, redundancy
 from respkv.admin.summary.document import (
     BackupSummary,
     ChangeSummary,
@@ -80,6 +80,7 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
     isolated = advice.isolated_nodes(nodes, views)
     links = advice.moved_nodes(views) + isolated + advice.unreachable_nodes(nodes, described)
     outages = advice.second_cluster(nodes) + advice.lost_majority(shards, down_since) + advice.awaited_outcomes(shards)
+    outages += redundancy.down_nodes(shards, down_since, views if newest is None else [newest, *views])
     shortages = advice.rejected_writes(nodes, leaders) + [advice.degraded_node(node) for node in nodes if node.degraded]
     backup = _backup(nodes)
     lagging = advice.catching_up(shards)
@@ -218,6 +219,7 @@ def _shard(
         non_voters=non_voters,
         target=None if mapped is None else mapped.replicas,
         has_majority=None if voters is None else 2 * sum(name not in down for name in voters) > len(voters),
+        failures_tolerated=None if voters is None else redundancy.failures_tolerated(voters, {*down, *catching_up}),
         slots=None if mapped is None else mapped.slots,
         commands=None if commands is None else int(commands),
         keys=by_recency[0].keys if replicas else None,

@@ -25,6 +25,7 @@ The pages of a dropped collection count as usage until they are removed, but no 
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -181,6 +182,21 @@ class Evictor(Service):
         """Returns the size of the live records. Without a limit on it, it is an estimate, which may be too high."""
         engines: list[Statistics] = [replica.engine for replica in self._replicas]
         return sum(engine.measure_data() if self._data.limit_bytes else engine.live_bytes for engine in engines)
+
+    def usage_of(self, replica: Replica) -> tuple[int, int]:
+        """Returns what a replica counts toward `maxmemory` and toward `max-data-bytes`."""
+        engine = replica.engine
+        return self._held_bytes(replica), engine.measure_data() if self._data.limit_bytes else engine.live_bytes
+
+    def room_bytes(self) -> tuple[int, int]:
+        """Returns what new replicas may add under `maxmemory` and under `max-data-bytes`."""
+        # A full cache hovers around its limit, and must still fit on an empty node with the same one.
+        factor = 1.0 if self._policy == NO_EVICTION else 1.1
+        memory, data = (
+            int(factor * limit.limit_bytes) - limit.used_bytes if limit.limit_bytes else sys.maxsize
+            for limit in (self._memory, self._data)
+        )
+        return memory, data
 
     def collection_bytes(self) -> int:
         """Returns the memory used by in-memory collections."""

@@ -23,7 +23,7 @@ from respkv.raft.group import Group
 from respkv.raft.identity import Identity
 from respkv.raft.log import ShardLog, VoterStatus
 from respkv.raft.messages import DISMISSAL, INVITATION, Dismissal, Invitation, Message
-from respkv.raft.reconfiguration import Leave, Member, Situation, Wait, next_step
+from respkv.raft.reconfiguration import Leave, Member, Situation, Wait, is_caught_up, next_step
 from respkv.raft.rejoin import VoterRecovery
 from respkv.raft.timing import NEVER
 
@@ -108,6 +108,7 @@ class Membership:
             may be appended before that one.
         copied: returns the bytes sent and the total size of the snapshot in flight to a node, or (0, 0).
         is_repair_source: returns whether a repair may need the data of the voter on a node.
+        why_unverified: returns `Member.why_unverified` for a non-voter that has caught up.
 
     Attributes:
         is_removed: this replica's removal is committed, and the node may drop it. It never becomes false again.
@@ -127,6 +128,7 @@ class Membership:
         must_defer: Callable[[], bool],
         copied: Callable[[str], tuple[int, int]],
         is_repair_source: Callable[[str], bool],
+        why_unverified: Callable[[str], str],
     ) -> None:
         self.is_removed = self.must_leave = False
         self.is_step_deferred = False
@@ -137,6 +139,7 @@ class Membership:
         self._must_defer = must_defer
         self._copied = copied
         self._is_repair_source = is_repair_source
+        self._why_unverified = why_unverified
         self._target = tuple(group.configuration.voters)
         self._epoch = 1
         self._committed = Indexed(
@@ -225,6 +228,9 @@ class Membership:
         for name in current.voters.keys() - set(self._target):
             if members[name].is_responsive and not members[name].has_lost_journal:
                 members[name] = members[name]._replace(is_repair_source=self._is_repair_source(name))
+        for name in current.non_voters:
+            if is_caught_up(members[name]):
+                members[name] = members[name]._replace(why_unverified=self._why_unverified(name))
         return Situation(leader=group.id, current=current, target=self._target, epoch=self._epoch, members=members)
 
     def _member(self, name: str) -> Member:

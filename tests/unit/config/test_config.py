@@ -261,7 +261,7 @@ SETTABLE = {
     "disk-headroom-bytes", "notify-keyspace-events", "tracking-table-max-keys", "protected-mode",
     "acl-pubsub-default", "acllog-max-len", "tls-cert-file", "tls-key-file", "tls-ca-cert-file", "tls-ca-cert-dir",
     "tls-auth-clients", "tls-auth-clients-user",
-    "tls-protocols", "tls-ciphers", "cluster-follow-clients", "busy-reply-threshold",
+    "tls-protocols", "tls-ciphers", "cluster-follow-clients", "cluster-replace-after", "busy-reply-threshold",
     "lua-time-limit", "snapshot-bytes-per-second", "verify-interval-s", "max-data-bytes", "tls-cluster",
     "auto-max-data-bytes",
     "ordered-pipelines",

@@ -32,6 +32,7 @@ class Model:
         self.voters = list(self.map.placement)
         self.dead: set[str] = set()
         self.old: set[str] = set()
+        self.reported: dict[str, dict[str, object]] = {}  # further fields of each node's report
         for number in range(nodes + 1, nodes + spare + 1):
             self.submit(partial(planner.join, node=node(number), zone=self.zones.get(f"n{number}", "")))
 
@@ -46,6 +47,10 @@ class Model:
                 led[leader].append(ShardReport(shard=shard, term=1, voters=voters, is_at_target=is_at_target))
         epoch = self.map.topology.epoch
         reports = {name: Report(epoch=epoch, zone=self.zones.get(name, ""), shards=tuple(led[name])) for name in alive}
+        unreachable = tuple(self.dead)
+        reports = {
+            name: replace(reports[name], unreachable=unreachable, **self.reported.get(name, {})) for name in alive
+        }
         return ReportView({name: 1 if name in self.old else NEWEST_VERSION for name in alive}, reports)
 
     @property

@@ -14,7 +14,12 @@ from respkv.server.metrics.prometheus import Metrics
 from tests.support.statuses import CHANGE, info_text, member, shard, status
 
 DEGRADED = status(
-    [member(1, host="::1"), member(2, is_alive=False), member(3, is_alive=False), member(4, zone="rack-2")],
+    [
+        member(1, host="::1"),
+        member(2, is_alive=False),
+        member(3, is_alive=False, outlook="n3 is not replaced: start it, or wait"),
+        member(4, zone="rack-2"),
+    ],
     [shard(0, "n1 n2 n3", leader=None), shard(1, "n1", non_voters="n4")],
     change=CHANGE,
     removed=("n8", "n9"),

@@ -122,6 +122,7 @@ class MemberNode(StateLossNode):
             must_defer=lambda: self.is_suspended,
             copied=lambda _: (0, 0),
             is_repair_source=lambda _: False,
+            why_unverified=lambda _: "",
         )
         self.membership.follow(tuple(self.target), self.epoch)
         if self._invitation is not None:
