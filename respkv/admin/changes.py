@@ -107,7 +107,7 @@ class ChangeClient:
 
     def _call(self, kind: type[_Reply], timeout_s: float, *words: str) -> _Reply:
         try:
-            with Client(self.address, timeout_s) as client:
+            with Client(self.address, timeout_s, is_admin=True) as client:
                 return msgspec.json.decode(client.text("CLUSTER", "CHANGE", *words), type=kind)
         except msgspec.DecodeError as error:
             raise ClientError(f"{self.address} sent an unexpected reply: {error}", "ERR") from None

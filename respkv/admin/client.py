@@ -17,7 +17,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 import hiredis
 
-from respkv.admin.client_name import CLIENT_NAME
+from respkv.admin.client_name import CLIENT_NAME, RESERVE_CLAIM
 from respkv.admin.tls import (
     NODE_OPTIONS,
     ClientTls,
@@ -28,6 +28,7 @@ from respkv.admin.tls import (
     explain_rejection,
 )
 from respkv.config import Config, ConfigError
+from respkv.replies import errors
 from respkv.text.address import HostPort, connect_host
 
 READ_BYTES: Final = 1 << 16
@@ -210,11 +211,12 @@ class Client:
     """A connection, opened by the constructor. Any method may raise ClientError.
 
     After a timeout or a protocol error, every command fails, because a late reply could pass for its own.
+    With `is_admin`, it may use one of the connections that a node keeps for administrators beyond `maxclients`.
     """
 
     _prefix: tuple[str, ...] = ()  # the words before each command
 
-    def __init__(self, address: Address, timeout_s: float = 2.0) -> None:
+    def __init__(self, address: Address, timeout_s: float = 2.0, *, is_admin: bool = False) -> None:
         self.address = address
         self._reader = hiredis.Reader()
         self._failure = ""
@@ -230,6 +232,10 @@ class Client:
             hint = _ANNOUNCED.format(address.announced_by) if address.announced_by else ""
             raise ClientError(f"cannot connect to {address}: {describe_error(error)}{hint}") from None
         try:
+            if is_admin:
+                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # the claim has no reply
+                with suppress(OSError):  # the first command reports it
+                    self._socket.sendall(RESERVE_CLAIM)
             if address.password:
                 self._call_server("AUTH", *filter(None, (address.user, address.password)))
             elif address.tls is not None and address.tls.is_of_node:
@@ -257,8 +263,11 @@ class Client:
 
     def identify(self) -> None:
         """Names the connection `CLIENT_NAME` if the server allows it. No ACL rule can deny HELLO, unlike CLIENT."""
-        with ignoring_refusal():
+        try:
             self._call_server("HELLO", "2", "SETNAME", CLIENT_NAME)
+        except ClientError as error:
+            if not error.code or str(error).startswith(errors.max_clients().text):  # the connection is closed
+                raise
 
     def send(self, data: bytes) -> None:
         """Sends commands that are already encoded, without waiting."""

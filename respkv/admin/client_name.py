@@ -1,4 +1,4 @@
-"""The client names by which a node recognizes the connections of the tools. It imports them without the client."""
+"""How a node recognizes the connections of the tools. It imports these constants without the client."""
 
 from typing import Final
 
@@ -7,3 +7,5 @@ CLIENT_NAME: Final = "respkv-overview"
 entries."""
 BULK_CLIENT_NAME: Final = "respkv-bulk"
 """For copying and comparing keys. `ordered-pipelines` does not apply, so the shards work on a pipeline in parallel."""
+RESERVE_CLAIM: Final = b"\t\r\n"
+"""The first bytes of a connection that may exceed `maxclients`. A blank line has no reply, in Redis too."""

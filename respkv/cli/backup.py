@@ -79,7 +79,7 @@ def run_forget(url: str) -> int:
         try:
             if node.error:
                 raise ClientError(node.error)
-            with Client(own_address(node, first), _FORGET_TIMEOUT_S) as client:
+            with Client(own_address(node, first), _FORGET_TIMEOUT_S, is_admin=True) as client:
                 say(f"{node.node}: {counted(client.call('BACKUP', 'FORGET'), 'archiver')} forgotten")
         except ClientError as error:
             print_error(f"{node.node} has not forgotten its archivers: {with_login_hint(str(error))}")

@@ -17,7 +17,7 @@ def run(key: str, url: str | None) -> int:
     if url is None:
         print(f"slot {slot}")
         return 0
-    with Client(address_of(url)) as client:
+    with Client(address_of(url), is_admin=True) as client:
         client.identify()
         shards = client.call("CLUSTER", "SHARDS")
         numbers = _shard_numbers(client, len(shards))

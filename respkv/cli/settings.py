@@ -16,7 +16,7 @@ TIMEOUT_S: Final = 30.0
 
 
 def run_get(url: str, pattern: str) -> int:
-    with Client(address_of(url), TIMEOUT_S) as client:
+    with Client(address_of(url), TIMEOUT_S, is_admin=True) as client:
         reply = [word.decode(errors="replace") for word in client.call("CONFIG", "GET", pattern)]
     if not reply:
         print_error(f"no option matches {pattern}")
@@ -31,7 +31,7 @@ def run_set(url: str, pairs: Sequence[str], *, rewrite: bool) -> int:
         raise ConfigError("config set", "takes pairs of NAME and VALUE")
     context = ""
     try:
-        with Client(address_of(url), TIMEOUT_S) as client:
+        with Client(address_of(url), TIMEOUT_S, is_admin=True) as client:
             client.call("CONFIG", "SET", *pairs)
             if rewrite:
                 context = "the options are set, but only until the node restarts: "

@@ -106,7 +106,7 @@ class Process:
         self.other_server = ""
         try:
             if self.client is None:
-                self.client = Client(self.address, timeout_s=1.0)
+                self.client = Client(self.address, timeout_s=1.0, is_admin=True)
                 self.client.identify()
             info = parse_info(self.client.text("INFO", "raft", "respkv", "membership"))
         except ClientError as error:

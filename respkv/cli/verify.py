@@ -49,7 +49,7 @@ def run(url: str, *, as_json: bool) -> int:
 
 def _compare(address: Address) -> list[ComparisonStatus]:
     """Starts the comparisons and waits for them. Raises ClientError."""
-    with Client(address, TIMEOUT_S) as client, progress("comparing replicas") as on_progress:
+    with Client(address, TIMEOUT_S, is_admin=True) as client, progress("comparing replicas") as on_progress:
         client.call("CLUSTER", "VERIFY", "START")
         while True:
             try:

@@ -17,6 +17,7 @@ import msgspec
 
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
+from respkv.text.address import is_loopback
 
 REQUEST_BYTES_MAX: Final = 4096
 
@@ -65,3 +66,9 @@ def sign_response(secret: str, request: bytes, cluster_map: bytes) -> bytes:
     """Returns the signature of the response to `request`. The response is the encoded `cluster_map`."""
     signed = b"join response" + hashlib.sha256(request).digest() + cluster_map
     return hmac.digest(secret.encode(), signed, hashlib.sha256)
+
+
+def stray_loopback_address(node: str, topology: Topology) -> str:
+    """Returns the address of `node` if it is a loopback address and another member's is not, and otherwise ""."""
+    local = {each.id: each.address for each in topology.nodes if is_loopback(each.host)}
+    return local.get(node, "") if len(local) < len(topology.nodes) else ""

@@ -74,6 +74,14 @@ def missing_join_warning(node: str, members: str) -> str:
     )
 
 
+def loopback_warning(node: str, address: str) -> str:
+    """Returns the warning that the cluster map lists `node` at a loopback `address`, and other members elsewhere."""
+    return (
+        f"the map lists {node} at {address}, which other machines cannot reach: set host, and record that address with"
+        " `respkv node address`"
+    )
+
+
 def cluster_warnings(nodes: int, replicas: int, *, has_example_secret: bool) -> dict[str, str]:
     """Returns warnings by option name for a cluster of `nodes` nodes that keeps `replicas` replicas of each shard."""
     found = {}

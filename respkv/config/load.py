@@ -20,6 +20,7 @@ from respkv.config import redis_directives, secret_file, timeouts
 from respkv.config.cumulative import CUMULATIVE, combine
 from respkv.config.environment import unread_passwords, variables
 from respkv.config.errors import ConfigError, parsing
+from respkv.config.redis import VALKEY_ZONE
 from respkv.config.redis_conf import Directive, Reader, is_redis_conf
 from respkv.config.redis_flags import STDIN
 from respkv.config.textfile import read_configured
@@ -264,6 +265,11 @@ def _from_toml(file: Path, data: bytes, warnings: list[ConfigWarning]) -> dict[s
         if name == NODES:
             values[name] = _nodes_from_tables(written, value)
             continue
+        if name == VALKEY_ZONE:
+            if "zone" in raw:
+                raise ConfigError(written, "is another name for zone, which is set too; remove one")
+            values["zone"] = _value(written, options()["zone"], value, warnings)
+            continue
         if name not in options() and name not in tables:
             _refuse_misplaced(written, name.removeprefix("cluster."), "[cluster]")
         if name not in options():
@@ -285,6 +291,7 @@ def from_environment(environ: Mapping[str, str], warnings: list[ConfigWarning]) 
     """Returns the values that the variables set, by option name. Raises ConfigError."""
     names = {option.variable: name for name, option in options().items()}
     names[ENVIRONMENT_PREFIX + "CLUSTER_NODES"] = NODES
+    names[ENVIRONMENT_PREFIX + "AVAILABILITY_ZONE"] = "zone"
     given, unknown = variables(environ, names)
     if unknown:
         warnings.append(ConfigWarning("environment", f"unknown variables are ignored: {', '.join(unknown)}"))

@@ -48,7 +48,11 @@ IMMUTABLE: Final = frozenset({
 })  # fmt: skip
 """The parameters that CONFIG SET rejects even with their current value, as in Redis."""
 
+VALKEY_ZONE: Final = "availability-zone"
+"""Valkey's name for `zone`. Unlike the other aliases, it is also accepted in TOML and in the environment."""
+
 ALIASES: Final = {
+    VALKEY_ZONE: "zone",
     "cluster-slave-no-failover": "cluster-replica-no-failover",
     "cluster-slave-validity-factor": "cluster-replica-validity-factor",
     "hash-max-ziplist-entries": "hash-max-listpack-entries", "hash-max-ziplist-value": "hash-max-listpack-value",

@@ -64,7 +64,7 @@ _UNSUPPORTED: Final[dict[str, tuple[str | None, str]]] = {  # the only accepted 
 
 _HARMLESS: Final = frozenset({
     "active-defrag-cycle-us", "aof-load-corrupt-tail-max-size", "aof-rewrite-cpulist", "appenddirname",
-    "appendfilename", "array-slice-size", "array-sparse-kmax", "array-sparse-kmin", "availability-zone",
+    "appendfilename", "array-slice-size", "array-sparse-kmax", "array-sparse-kmin",
     "bgsave-cpulist", "bio-cpulist", "cluster-announce-human-nodename", "cluster-blacklist-ttl",
     "cluster-compatibility-sample-ratio", "cluster-config-file", "cluster-config-save-behavior",
     "cluster-manual-failover-timeout", "cluster-slot-migration-handoff-max-lag-bytes",

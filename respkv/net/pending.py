@@ -13,6 +13,9 @@ PENDING_MIN: Final = 8
 PENDING_MAX: Final = 128
 """The range of a listener's limit, depending on the descriptors that are available."""
 
+RESERVED_CLIENTS: Final = 16
+"""The connections beyond `maxclients` that are kept for administrators (`respkv.server.clients.capacity`)."""
+
 CLOSING_MAX: Final = 8
 """The descriptors needed beyond the limit, because the event loop takes a few iterations to close a connection."""
 

@@ -84,7 +84,7 @@ def _ask(config: Config, member: Address) -> ClusterMap:
     It blocks, because the node has nothing else to do yet.
     """
     secret = config.cluster.secret
-    with Client(member, REPLY_S) as client:
+    with Client(member, REPLY_S, is_admin=True) as client:
         request = msgspec.msgpack.encode(
             JoinRequest(
                 node=_own_node(config, client.local_host),

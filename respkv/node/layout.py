@@ -61,10 +61,19 @@ def check_for_node(config: Config) -> None:
         raise WrongDirectory(f"{directory} {problem}. Its data is unchanged.")
     if not is_data_directory(directory) and (problem := redis_files.describe(directory)):
         raise WrongDirectory(f"{directory} {problem}.")
-    if nodes := nodes_in(directory):
-        one_node = suggest("server", "--config", nodes[0] / "respkv.toml")
-        remedy = f"Run {suggest('cluster', directory)}, or for one node {one_node}."
-        if not is_data_directory(directory):
-            raise WrongDirectory(f"{directory} holds the nodes of a cluster. Their data is unchanged. {remedy}")
-        reason = f"{directory} also holds the nodes of a cluster, whose data this node does not serve. {remedy}"
+    if nodes_in(directory) and not is_data_directory(directory):
+        raise WrongDirectory(f"{directory} holds the nodes of a cluster. Their data is unchanged. {_remedy(directory)}")
+    if reason := hidden_nodes_warning(directory):
         log.warning("unsafe_configuration", option="dir", reason=reason)
+
+
+def hidden_nodes_warning(directory: Path) -> str | None:
+    """Returns the warning for a data directory that is also a cluster directory, or None if it is not."""
+    if not nodes_in(directory):
+        return None
+    return f"{directory} also holds the nodes of a cluster, whose data this node does not serve. {_remedy(directory)}"
+
+
+def _remedy(directory: Path) -> str:
+    one_node = suggest("server", "--config", nodes_in(directory)[0] / "respkv.toml")
+    return f"Run {suggest('cluster', directory)}, or for one node {one_node}."

@@ -19,12 +19,12 @@ import structlog
 from msgspec.structs import replace
 
 from respkv.cluster import map_store
-from respkv.cluster.join import missing_join
+from respkv.cluster.join import missing_join, stray_loopback_address
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
 from respkv.cluster.topology import Node, Shard, Topology
 from respkv.config import Config, ConfigError
-from respkv.config.advice import cluster_warnings, missing_join_warning
+from respkv.config.advice import cluster_warnings, loopback_warning, missing_join_warning
 from respkv.config.guessable import NEW_SECRET_NEEDED, is_example_secret, may_bootstrap
 from respkv.fileio.disk import Disk
 from respkv.fileio.removal import remove_tree
@@ -33,7 +33,6 @@ from respkv.node.identity import manifest
 from respkv.node.identity.manifest import WrongDirectory
 from respkv.raft.identity import journal_existed
 from respkv.shard.replica import shard_count
-from respkv.text.address import is_loopback
 
 log = structlog.get_logger()
 
@@ -201,18 +200,11 @@ def refuse_non_member(directory: Path, node: str, cluster_map: ClusterMap) -> No
 
 def _warn_about_addresses(config: Config, cluster_map: ClusterMap) -> None:
     """Warns of settings that may prevent this member and the rest of its cluster from reaching each other."""
-    nodes = cluster_map.topology.nodes
     if members := missing_join(config, cluster_map.topology):
         log.warning("unsafe_configuration", option="join", reason=missing_join_warning(config.node, members))
-    recorded = cluster_map.topology.node(config.node)
-    _warn_if_address_differs(config, recorded)
-    if is_loopback(recorded.host) and not all(is_loopback(node.host) for node in nodes):
-        log.warning(
-            "unsafe_configuration",
-            option="host",
-            reason=f"the map lists this node at {recorded.address}, which other machines cannot reach: set host, and"
-            " record that address with `respkv node address`",
-        )
+    _warn_if_address_differs(config, cluster_map.topology.node(config.node))
+    if address := stray_loopback_address(config.node, cluster_map.topology):
+        log.warning("unsafe_configuration", option="host", reason=loopback_warning(config.node, address))
 
 
 def _warn_if_address_differs(config: Config, recorded: Node) -> None:

@@ -19,6 +19,7 @@ class ProcessInfo:
         self.started_at = clock.unix_s()
         self.startup_bytes = process_memory().used
         self.certificates: dict[str, Validity] = {}  # by role
+        self.directory_warnings: list[str] = []  # those that the start has logged as `unsafe_configuration`
         self.has_tls_reload_failed = has_tls_reload_failed
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import trustme
 
+from respkv.net.pending import RESERVED_CLIENTS
 from respkv.server.limits.fd_budget import CLIENTS_MIN, SPARES, allowed
 from tests.support.cluster import (
     REPLY_S,
@@ -61,7 +62,11 @@ def node(directory: Path, files_max: int, **options: str) -> Iterator[TestCluste
 
 def test_maxclients_covers_all_listeners_and_excess_clients_get_an_error(tmp_path: Path) -> None:
     path = str(tmp_path / "socket")
-    with node(tmp_path, 256, UNIXSOCKET=path) as cluster, Wire(cluster.port) as wire, ExitStack() as stack:
+    with (
+        node(tmp_path, 256 + RESERVED_CLIENTS, UNIXSOCKET=path) as cluster,
+        Wire(cluster.port) as wire,
+        ExitStack() as stack,
+    ):
         most = int(wire("CONFIG GET maxclients")[1])
         assert CLIENTS_MIN < most < 150
 
@@ -83,7 +88,7 @@ def test_maxclients_covers_all_listeners_and_excess_clients_get_an_error(tmp_pat
 
 def test_data_files_displace_idle_clients_and_then_writes_are_rejected_without_a_crash(tmp_path: Path) -> None:
     small = {"SEGMENT_BYTES": "64kb", "JOURNAL_SEGMENT_BYTES": "64kb", "JOURNAL_KEEP_BYTES": "1mb"}
-    with node(tmp_path, 250, **small) as cluster, ExitStack() as stack, Wire(cluster.port) as wire:
+    with node(tmp_path, 250 + RESERVED_CLIENTS, **small) as cluster, ExitStack() as stack, Wire(cluster.port) as wire:
         most = int(wire("CONFIG GET maxclients")[1])
         for _ in range(most - 1):
             stack.enter_context(socket.create_connection((HOST, cluster.port)))
@@ -105,7 +110,7 @@ def test_data_files_displace_idle_clients_and_then_writes_are_rejected_without_a
 
 def test_rocksdb_files_displace_idle_clients_before_a_compaction_needs_their_descriptors(tmp_path: Path) -> None:
     options = {"ENGINE": "rocksdb", "SEGMENT_BYTES": "1mb", "APPENDFSYNC": "no"}
-    with node(tmp_path, 300, **options) as cluster, ExitStack() as stack, Wire(cluster.port) as wire:
+    with node(tmp_path, 300 + RESERVED_CLIENTS, **options) as cluster, ExitStack() as stack, Wire(cluster.port) as wire:
         for _ in range(int(wire("CONFIG GET maxclients")[1]) - 1):
             stack.enter_context(socket.create_connection((HOST, cluster.port)))
         for number in range(2000):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import subprocess
@@ -10,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from respkv.admin.client import Address
+from respkv.admin.overview import find_warnings, query_node
 from respkv.config import ConfigError, load
 from respkv.server import preflight
-from tests.support.cluster import ROOT, free_ports
+from tests.support.cluster import ROOT, free_ports, running_cluster
 from tests.support.wire import HOST
 
 
@@ -108,3 +111,19 @@ def test_a_bind_failure_logs_the_option_and_exits_with_status_1(flags: str, expe
     assert "node_cannot_start" in done.stderr
     assert expected.format(free=free, taken=taken) in done.stderr
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.slow
+def test_status_repeats_each_unsafe_configuration_of_the_log(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, nodes=1, shards=1, CLUSTER_SECRET="short", LOG_FORMAT="json") as cluster:
+        [node] = cluster.nodes
+        cluster.stop()
+        (node.directory / "node-1/journal").mkdir(parents=True)
+        if is_root := os.geteuid() == 0:
+            os.chown(node.directory, 1234, 1234)
+        cluster.start()
+        warnings = find_warnings([query_node(Address(HOST, node.port))])
+    events = [json.loads(line) for line in node.log().splitlines()]
+    reasons = {event["reason"].partition(" Run `")[0] for event in events if event["event"] == "unsafe_configuration"}
+    assert len(reasons) == len(warnings) == 2 + is_root
+    assert all(any(reason in warning for warning in warnings) for reason in reasons)

@@ -15,6 +15,7 @@ import pexpect
 import pytest
 
 from respkv.admin.client import Address, ClientError
+from respkv.admin.client_name import RESERVE_CLAIM
 from respkv.cli import main
 from respkv.cli.shell.batch import PIPELINE_BYTES_MAX, PipelinedBatch
 from respkv.cli.shell.session import Session
@@ -172,9 +173,9 @@ def server_that_answers(answer):
     requests = []
 
     def serve():
-        while (link := listener.accept()[0]) and (request := link.recv(1000)):
+        while (link := listener.accept()[0]) and link.recv(len(RESERVE_CLAIM)):
             with link:
-                requests.append(request)
+                requests.append(link.recv(1000))
                 link.sendall(answer)
         link.close()
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import hiredis
 
+from respkv.admin.client_name import RESERVE_CLAIM
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.cluster.topology import Node, Topology
 from respkv.config import Config, load
@@ -134,7 +135,7 @@ class Handler(socketserver.BaseRequestHandler):
         reader = hiredis.Reader()
         authenticated = not CONFIG.requirepass
         while data := self.request.recv(4096):
-            reader.feed(data)
+            reader.feed(data.removeprefix(RESERVE_CLAIM))
             while (args := reader.gets()) is not False:
                 if args[0].upper() == b"AUTH":
                     authenticated = args[1].decode() == CONFIG.requirepass

@@ -141,7 +141,10 @@ def _may_list_users(addresses: Callable[[], list[Address]], authorization: str) 
     """Asks the node, so that a failed login reaches ACL LOG like any other."""
     with suppress(ConfigError):
         for address in addresses():
-            with suppress(ClientError), Client(_as_user(address, authorization), _SCRAPE_LOGIN_S) as client:
+            with (
+                suppress(ClientError),
+                Client(_as_user(address, authorization), _SCRAPE_LOGIN_S, is_admin=True) as client,
+            ):
                 client.call("ACL", "USERS")
                 return True
     return False

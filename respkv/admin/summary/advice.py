@@ -12,6 +12,7 @@ from respkv.control.status import ClusterStatus
 from respkv.text.printable import printable
 
 PREPARED_WARNING_MS: Final = 5000  # longer than an election in shard 0
+CLUSTER_CLIENT_WARNING_S: Final = 3600  # a running cluster client seldom asks for the slot map
 BACKUP_WARNING_S: Final = 60  # as in conf/alerts.yml
 CERTIFICATE_WARNING_S: Final = 14 * 86400  # as in conf/alerts.yml
 CERTIFICATE_WARNING_SHARE: Final = 1 / 6  # of the lifetime; automatic renewal usually happens when a third is left
@@ -115,6 +116,30 @@ def unsynced_writes(nodes: Sequence[NodeStatus]) -> list[str]:
         " failure can lose them: set appendfsync to always, with CONFIG SET and in the configuration"
     )
     return [warning] if names else []
+
+
+def refused_clients(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Warns about each node that is at `maxclients`, even without the connections of the tools."""
+    return [
+        f"{node.node} refuses new clients, because it has reached maxclients ({limit}): close idle ones, or raise that"
+        " option and `ulimit -n`"
+        for node in nodes
+        if (reserved := int(node.info.get("reserved_clients", 0)))
+        and int(node.info["connected_clients"]) - reserved >= (limit := int(node.info["maxclients"]))
+    ]
+
+
+def refused_cluster_clients(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Such a client keeps working with the slot map that it has, so nothing else shows the problem."""
+    return [
+        f"{node.node} refused {printable(node.info['refused_cluster_client']) or 'a client'} the slot map on `port`"
+        f" {duration(age_s)} ago, so a cluster client would fail at its next start: point it at cluster-port, or set"
+        " strict-standalone to false; a client that only detects the server's mode needs neither"
+        for node in nodes
+        if node.is_strict
+        and "refused_cluster_client" in node.info
+        and (age_s := int(node.info["refused_cluster_client_seconds"])) < CLUSTER_CLIENT_WARNING_S
+    ]
 
 
 def impaired_search(nodes: Sequence[NodeStatus]) -> list[str]:

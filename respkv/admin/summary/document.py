@@ -140,9 +140,9 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The whole cluster.
 
     Attributes:
-        healthy: every node in `nodes` is up, not degraded and connected to the cluster, every shard has a leader, no
-            key is lost, no long script blocks writes, and no replica is catching up, or is known to differ or to be
-            corrupt.
+        healthy: every node in `nodes` is up, not degraded, below `maxclients` and connected to the cluster, every shard
+            has a leader, no key is lost, no long script blocks writes, and no replica is catching up, or is known to
+            differ or to be corrupt.
         cluster: None if no respkv node responded.
         backup: None if no node that responded has a report from an archiver.
         sentinel_master: the node that most Sentinel ports name; None if none names one.

@@ -82,6 +82,8 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
     outages = advice.second_cluster(nodes) + advice.lost_majority(shards, down_since) + advice.awaited_outcomes(shards)
     outages += redundancy.down_nodes(shards, down_since, views if newest is None else [newest, *views])
     shortages = advice.rejected_writes(nodes, leaders) + [advice.degraded_node(node) for node in nodes if node.degraded]
+    full = advice.refused_clients(nodes)
+    shortages += full + advice.refused_cluster_clients(nodes)
     backup = _backup(nodes)
     lagging = advice.catching_up(shards)
     scripts = advice.long_scripts(nodes)
@@ -91,7 +93,7 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
     warnings += advice.unsynced_writes(nodes) + settings + idle + zones + round_trips + advice.time_ahead(shards)
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
-        healthy=serves and not wrong_data and not isolated and not lagging and not scripts,
+        healthy=serves and not full and not wrong_data and not isolated and not lagging and not scripts,
         cluster=_cluster(nodes, newest),
         change=None if change is None else _change(change),
         backup=backup,

@@ -70,7 +70,7 @@ class _Connection(Client):
     """Starts in `state`. It then waits for replies while the server is reachable, because a command may block."""
 
     def __init__(self, address: Address, state: _State) -> None:
-        super().__init__(replace(address, password=""), _LOGIN_S)
+        super().__init__(replace(address, password=""), _LOGIN_S, is_admin=True)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # a command may take several writes
         self._stream = self._socket.makefile("rb")

@@ -69,7 +69,7 @@ class ClientRegistry(Mapping[int, Connection]):
         self.unsubscribe = on_unsubscribe
         self._on_remove = on_remove
         self._connections: dict[int, Connection] = {}
-        self.capacity = ClientCapacity(config, self._connections, clock, probe_response)
+        self.capacity = ClientCapacity(config, self._connections, clock, probe_response, self._count_rejected)
         self._config = config
         self._stats = stats
         self._writer = writer
@@ -100,7 +100,6 @@ class ClientRegistry(Mapping[int, Connection]):
         """
         session = connection.session
         if not self.capacity.admit(connection, transport, session, is_denied=protected and not connection.is_local):
-            self._stats.rejected += 1
             return
         keep_alive(connection.socket, self._config.config.tcp_keepalive_s)
         self._stats.connections += 1
@@ -110,6 +109,9 @@ class ClientRegistry(Mapping[int, Connection]):
         self.activate(connection)
         if self._seen is not None:
             heapq.heappush(self._seen, (session.last_at, session.id))
+
+    def _count_rejected(self) -> None:
+        self._stats.rejected += 1
 
     def end_input(self, connection: Connection) -> None:
         """Handles a client that has closed its side, or whose connection is lost."""
@@ -167,14 +169,15 @@ class ClientRegistry(Mapping[int, Connection]):
                 heapq.heappush(self._seen, (now, session.id))
 
     def close_surplus(self) -> None:
-        """Closes the longest-idle connections until no more than `maxclients` remain.
+        """Closes the longest-idle connections until no more than `maxclients` remain, besides the reserve.
 
         Those that are closing come first: they keep their descriptors for as long as the client does not read.
         Those that wait for a pop come last.
         """
-        surplus = len(self) - self._config.config.maxclients
+        surplus = -self.capacity.free
         if surplus > 0:
-            ranked = sorted(self.values(), key=lambda each: (awaits_pop(each), not each.closing, each.session.last_at))
+            ordinary = (each for each in self.values() if each.session not in self.capacity.reserved)
+            ranked = sorted(ordinary, key=lambda each: (awaits_pop(each), not each.closing, each.session.last_at))
             chosen = ranked[:surplus]
             if count := sum(not connection.closing for connection in chosen):
                 log.warning("clients_closed", count=count, reason=NEEDED_FOR_FILES)

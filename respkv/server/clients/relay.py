@@ -2,8 +2,8 @@
 
 The *origin* is the node that the client is connected to. For each of its clients, the *destination* opens a *relayed
 connection*: an ordinary client connection without a socket, which has the client's user and address. ACL rules,
-`protected-mode` and `maxclients` therefore apply there too, and it can hold a snapshot of BACKUP. If either connection
-or the link closes, so do both connections.
+`protected-mode` and `maxclients` with its reserve therefore apply there too, and it can hold a snapshot of BACKUP. If
+either connection or the link closes, so do both connections.
 """
 
 from __future__ import annotations
@@ -237,6 +237,7 @@ class Relay(Service):
             send(origin, RelayClosed(0, client))
 
         connection = self._connect()
+        connection.session.claims_reserve = True
         addresses = {"sockname": (_LOOPBACK, self._config.config.port), "peername": (request.host, request.port)}
         transport = _Transport(connection, addresses, lambda data: send(origin, RelayOutput(0, client, data)), on_close)
         self._relayed[origin, client] = transport

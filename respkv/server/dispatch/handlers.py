@@ -27,7 +27,7 @@ from respkv.replies.reply import Reply
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import Call, Later
 from respkv.server.dispatch.multi_step import MultiStepCall
-from respkv.server.dispatch.strict import is_strict, needs_cluster_support
+from respkv.server.dispatch.strict import SLOT_MAP_COMMANDS, is_strict, needs_cluster_support
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.routing import SlotRouter
 
@@ -50,7 +50,8 @@ class Handlers:
                 if spec.kind == "server" and spec.fn is not None:
                     self._bound[spec] = self._bind(spec.fn)
                     if needs_cluster_support(spec):
-                        self._bound[spec] = _run_unless_strict, (self._components[Live], *self._bound[spec])
+                        needed = self._components[Live], timekeeper
+                        self._bound[spec] = _run_unless_strict, (*needed, *self._bound[spec])
 
     def run(self, call: Call) -> Reply | Later:
         """Executes a server command. Raises RespError."""
@@ -75,9 +76,15 @@ class Handlers:
 
 
 def _run_unless_strict(
-    call: Call, live: Live, handler: Callable[..., Reply | Later], components: tuple[object, ...]
+    call: Call,
+    live: Live,
+    timekeeper: Timekeeper,
+    handler: Callable[..., Reply | Later],
+    components: tuple[object, ...],
 ) -> Reply | Later:
     if is_strict(live.config, call.session):
+        if call.spec.name in SLOT_MAP_COMMANDS:
+            timekeeper.stats.note_cluster_client(call.session.address)
         raise KnownError.CLUSTER_DISABLED.error()
     return handler(call, *components)
 

@@ -13,6 +13,8 @@ from respkv.commands.core.table import Spec
 from respkv.config import Config
 from respkv.server.session.session import Session
 
+SLOT_MAP_COMMANDS: Final = frozenset(("cluster|slots", "cluster|shards", "cluster|nodes"))
+"""A cluster client sends one of these when it starts."""
 _EXEMPT_NAME: Final = CLIENT_NAME.encode()
 
 

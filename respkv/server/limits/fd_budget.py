@@ -6,7 +6,7 @@ a few descriptors in reserve for demand that the budget does not predict.
 
 | connections                                 | limit                                                               |
 | ------------------------------------------- | ------------------------------------------------------------------- |
-| clients of the TCP ports and Unix socket    | `clients_max`                                                       |
+| clients of the TCP ports and Unix socket    | `clients_max`, and `RESERVED_CLIENTS`                               |
 | clients of the Sentinel port                | `clients_max`                                                       |
 | pending on these ports                      | what their clients leave, and `PENDING_MIN`                         |
 | pending on the peer port                    | `pending_max`                                                       |
@@ -28,7 +28,7 @@ from respkv.admin.concurrency import QUERIES_IN_FLIGHT, SAMPLES_MAX
 from respkv.config import Config, ConfigError
 from respkv.fileio.disk import FILE_MODE, Disk
 from respkv.net.listener import ACCEPTS_PER_ITERATION
-from respkv.net.pending import CLOSING_MAX, PENDING_MAX, PENDING_MIN
+from respkv.net.pending import CLOSING_MAX, PENDING_MAX, PENDING_MIN, RESERVED_CLIENTS
 from respkv.storage.opening import count_files
 from respkv.system import platform
 
@@ -63,7 +63,7 @@ def _needed(config: Config, data_files: int, nodes: int = 0) -> tuple[int, int]:
     (secure if config.tls_port else plain).update({config.sentinel_port, config.shared_port} - {0})
     sockets = ACCEPTS_PER_ITERATION * len(plain) + len(secure) + has_peer_port
     listeners = sockets * (len(config.bind_addresses) + len(config.loopback_addresses))
-    pending = _PENDING_FDS * (1 + bool(config.sentinel_port) + has_peer_port)
+    pending = _PENDING_FDS * (1 + bool(config.sentinel_port) + has_peer_port) + RESERVED_CLIENTS
     dashboard = SAMPLES_MAX * min(nodes, QUERIES_IN_FLIGHT)
     metrics = len(config.bind_addresses) + PENDING_MIN + dashboard if config.metrics_port else 0
     journal = config.journal_keep_bytes // config.journal_segment_bytes + _EXTRA_SEGMENTS
@@ -82,8 +82,8 @@ def _available_to_clients(config: Config, data_files: int, nodes: int = 0) -> in
 def clients_max(config: Config, data_files: int, nodes: int = 0) -> int:
     """Returns the connection limit when the storage engines have `data_files` data files open.
 
-    It is at least `CLIENTS_MIN`, so that operators can connect. It applies separately to the ordinary client ports and
-    to the Sentinel port, which therefore get half each.
+    It is at least `CLIENTS_MIN`. It applies separately to the ordinary client ports and to the Sentinel port, which
+    therefore get half each.
     """
     left = _available_to_clients(config, data_files, nodes)
     left -= min(_needed(config, data_files, nodes)[1], left // 2)

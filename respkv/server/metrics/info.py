@@ -57,6 +57,7 @@ def server(sources: MetricSources, *, cluster_view: bool) -> Fields:
         "executable": sys.executable,
         "config_file": config.file or "",
         "io_threads_active": 0,
+        "availability_zone": config.zone,  # as in Valkey
     }
 
 

@@ -32,7 +32,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from respkv.cluster.comparison import ComparisonReport
-from respkv.cluster.join import missing_join
+from respkv.cluster.join import missing_join, stray_loopback_address
 from respkv.config.advice import secret_mistakes
 from respkv.config.guessable import is_example_secret
 from respkv.control.status_info import to_info
@@ -126,6 +126,8 @@ def respkv(sources: MetricSources) -> Fields:
         "appendfsync": config.appendfsync,
         "read_mode": config.read_mode,
         "strict_standalone": int(config.strict_standalone),
+        **_refused_cluster_client(sources),
+        "reserved_clients": len(sources.clients.capacity.reserved),
         "ordered_pipelines": int(config.ordered_pipelines),
         "follow_clients": int(config.follow_clients),
         "redis_version_option": config.redis_version,
@@ -137,6 +139,8 @@ def respkv(sources: MetricSources) -> Fields:
         "replication_factor": min(len(shard.replicas) for shard in topology.owning_shards),
         "members_refounded": "+".join(sources.peers.vetter.refounders if sources.peers.vetter else ()),
         "missing_join": missing_join(config, topology),
+        "stray_loopback_address": stray_loopback_address(sources.node, topology),
+        **{f"directory_warning{number}": text for number, text in enumerate(sources.process.directory_warnings)},
         "example_secret": int(is_example_secret(config.cluster.secret)),
         "lua_missing": int(config.enable_scripts and not has_lua()),
         "secret_mistakes": "+".join(f"{option}/{kind}" for option, kind in secret_mistakes(config).items()),
@@ -153,6 +157,13 @@ def respkv(sources: MetricSources) -> Fields:
         **MIGRATION_COUNTERS.info_fields(sources.migration),
         **_comparison_fields(sources.verifier.reports),
     }
+
+
+def _refused_cluster_client(sources: MetricSources) -> Fields:
+    if (refused := sources.stats.refused_cluster_client) is None:
+        return {}
+    address, refused_at = refused
+    return {"refused_cluster_client": address, "refused_cluster_client_seconds": int(sources.clock.now() - refused_at)}
 
 
 def _busy_shards(sources: MetricSources) -> list[int]:

@@ -52,12 +52,17 @@ class Stats:
         self.errors = 0
         self.connections = 0
         self.rejected = 0
+        self.refused_cluster_client: tuple[str, float] | None = None  # the address and time of the last one
         self.error_codes: Counter[str] = Counter()
         self.by_command: defaultdict[Spec, CommandStats] = defaultdict(CommandStats)
         self.batched: defaultdict[Spec, int] = defaultdict(int)  # batched calls; a Counter is twice as slow
         self.batched_s = 0.0  # the total time of those calls
         self.commands_per_s = 0
         self._sample = (self._now(), 0)
+
+    def note_cluster_client(self, address: str) -> None:
+        """Records that `strict-standalone` has refused a client the slot map."""
+        self.refused_cluster_client = address, self._now()
 
     def sample(self) -> None:
         """Updates `commands_per_s`. Call about once per second."""

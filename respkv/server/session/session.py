@@ -31,11 +31,11 @@ class Session:
 
     # An instance with over 30 attributes would otherwise get a dictionary of its own, which is larger and slower.
     __slots__ = (
-        "address", "authenticated", "blocked", "cluster_view", "commands", "created_at", "database", "expects_debugger",
-        "id", "is_tls", "is_unix", "known_masters", "last_args", "last_at", "late_batches", "lib_name", "lib_version",
-        "local_address", "logged_in", "map_generation", "monitors", "name", "no_evict", "no_touch", "opened_generation",
-        "protocol", "readonly", "received_bytes", "refused_generation", "replconf", "reply_mode", "sent_bytes",
-        "subscriptions", "tracker", "transaction", "unblock_tentative", "user", "watched",
+        "address", "authenticated", "blocked", "claims_reserve", "cluster_view", "commands", "created_at", "database",
+        "expects_debugger", "id", "is_tls", "is_unix", "known_masters", "last_args", "last_at", "late_batches",
+        "lib_name", "lib_version", "local_address", "logged_in", "map_generation", "monitors", "name", "no_evict",
+        "no_touch", "opened_generation", "protocol", "readonly", "received_bytes", "refused_generation", "replconf",
+        "reply_mode", "sent_bytes", "subscriptions", "tracker", "transaction", "unblock_tentative", "user", "watched",
     )  # fmt: skip
 
     def __init__(self, *, cluster_view: bool, user: User, authenticated: bool, client_id: int | None = None) -> None:
@@ -44,6 +44,7 @@ class Session:
         self.address = ""
         self.local_address = ""
         self.is_unix = self.is_tls = False
+        self.claims_reserve = False  # see `respkv.server.clients.capacity`
         self.created_at = self.last_at = 0.0  # until `ClientRegistry.admit` sets them
         self.last_args: Sequence[bytes] = ()  # the leading arguments of the last command
         self.commands = 0  # executed or submitted, before the current burst

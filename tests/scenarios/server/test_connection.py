@@ -290,3 +290,13 @@ def test_any_command_accepts_keys_in_two_slots_of_one_shard() -> None:
         assert wire(f"MGET {a} {b}") == [b"1", b"2"]
         assert wire(f"RENAME {a} {{{a}}}") == b"OK"
         assert wire(f"DEL {{{a}}} {b}") == 2
+
+
+@pytest.mark.parametrize("zone", ["", "eu-west-1a"])
+def test_info_and_hello_report_the_zone_as_valkey_does(zone: str) -> None:
+    with Sim(nodes=1, zone=zone) as sim:
+        for cluster_view in (False, True):
+            wire = sim.connect("a", cluster_view=cluster_view)
+            assert wire("HELLO 2")[14:] == ([b"availability_zone", zone.encode()] if zone else [])
+            assert f"\r\navailability_zone:{zone}\r\n".encode() in wire("INFO server")
+            assert wire("CONFIG GET availability-zone") == [b"availability-zone", zone.encode()]

@@ -6,9 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from respkv.net.pending import PENDING_MIN
+from respkv.admin.client_name import RESERVE_CLAIM
+from respkv.net.pending import PENDING_MIN, RESERVED_CLIENTS
 from respkv.server.clients.capacity import AUTH_GRACE_S
 from tests.sim.cluster import Sim
+from tests.support.replies import info
 from tests.support.wire import Wire
 
 REFUSED = b"-ERR max number of clients reached\r\n"
@@ -52,9 +54,9 @@ def test_a_probe_is_answered_and_a_command_is_not(sim: Sim, sent: bytes, start: 
 
 def test_all_silent_connections_get_the_error_and_only_a_few_wait_for_it(sim: Sim) -> None:
     limit_to(sim, 1)
-    others = [sim.connect("a") for _ in range(3 * PENDING_MIN)]
+    others = [sim.connect("a") for _ in range(3 * PENDING_MIN + RESERVED_CLIENTS)]
     sim.run(0.01)
-    assert sum(not other.socket.is_closed for other in others) == PENDING_MIN
+    assert sum(not other.socket.is_closed for other in others) == PENDING_MIN + RESERVED_CLIENTS
     assert {other.rest() for other in others} == {REFUSED}
     sim.run(0.01)
     assert not sim["a"].server.clients.capacity.pending
@@ -80,3 +82,59 @@ def test_sentinel_clients_give_up_their_descriptors_too(sim: Sim) -> None:
     limit_to(sim, 1)
     sim["a"].server.close_surplus()
     assert [client.socket.is_closed for client in clients] == [True, True, False]
+
+
+def tool(sim: Sim, login: str | None = "secret", node: str = "a") -> Wire:
+    wire = sim.connect(node)
+    wire.socket.sendall(RESERVE_CLAIM)
+    sim.run(0.01)
+    if login is not None:
+        assert wire(f"AUTH {login}") == b"OK"
+    return wire
+
+
+def test_tools_get_the_reserve_and_other_clients_do_not(sim: Sim) -> None:
+    admin = limit_to(sim, 1)
+    tools = [tool(sim) for _ in range(RESERVED_CLIENTS - 1)]
+    other = sim.connect("a")
+    other.socket.sendall(b"AUTH secret\r\n")
+    assert other.rest() == REFUSED
+    tools.append(tool(sim))
+    assert tool(sim, None).rest() == REFUSED
+    sim["a"].server.close_surplus()
+    assert [each("PING") for each in (admin, *tools)] == [b"PONG"] * (RESERVED_CLIENTS + 1)
+    assert info(admin, "stats")["rejected_connections"] == "2"
+    tools.pop()("QUIT")
+    sim.run(0.01)
+    assert tool(sim)("SET key value") == b"OK"
+
+
+def test_a_tool_neither_skips_the_login_nor_takes_the_place_of_a_client(sim: Sim) -> None:
+    first = limit_to(sim, 1)
+    wire = tool(sim, None)
+    assert str(wire("GET key")).startswith("NOAUTH")
+    first("QUIT")
+    sim.run(0.01)
+    assert logged_in(sim)("PING") == b"PONG"
+
+
+def test_a_tool_gets_in_after_the_limit_was_lowered_far_below_the_number_of_clients(sim: Sim) -> None:
+    clients = [logged_in(sim) for _ in range(2 * RESERVED_CLIENTS)]
+    clients[0]("CONFIG SET maxclients 1")
+    assert tool(sim)("CONFIG SET maxclients 100") == b"OK"
+
+
+@pytest.mark.parametrize("login", [None, "app password"])
+def test_a_full_reserve_gives_up_a_connection_that_is_not_an_administrators(sim: Sim, login: str | None) -> None:
+    limit_to(sim, 1)("ACL SETUSER app on >password +@all -@dangerous ~*")
+    first = tool(sim)
+    others = [tool(sim, login) for _ in range(RESERVED_CLIENTS - 1)]
+    assert [tool(sim)("PING"), first("PING")] == [b"PONG"] * 2
+    assert [other.socket.is_closed for other in others[:2]] == [True, False]
+
+
+def test_a_relayed_query_gets_the_reserve() -> None:
+    with Sim(nodes=3) as sim:
+        client = sim.connect("b")
+        assert client("CONFIG SET maxclients 1") == b"OK"
+        assert b"reserved_clients:1" in sim.connect("a")("CLUSTER RELAY b INFO respkv")

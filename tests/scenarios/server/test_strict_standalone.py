@@ -8,8 +8,11 @@ from collections.abc import Iterator
 import pytest
 
 from respkv.admin.client_name import CLIENT_NAME
+from respkv.admin.overview import NodeStatus
+from respkv.admin.summary import summarize
 from tests.sim.cluster import Sim
 from tests.support.cluster import ROOT
+from tests.support.replies import info
 
 DISABLED = "ERR This instance has cluster support disabled"
 SCRIPT = [b"EVAL", b"return redis.pcall('CLUSTER', 'KEYSLOT', '')", b"0"]
@@ -54,3 +57,24 @@ def test_the_tutorials_user_can_detect_the_mode_and_release_locks(sim: Sim) -> N
             assert client.exists("job")
         # Redisson passes the channel of a lock as a key.
         assert client.eval("return redis.call('PUBLISH', KEYS[2], 0)", 2, "job", "redisson_lock__channel:{job}") == 0
+
+
+def test_status_warns_for_an_hour_of_a_client_that_was_refused_the_slot_map(sim: Sim) -> None:
+    def warnings(**changed: str) -> list[str]:
+        found = summarize([NodeStatus("a:1", "a", info=info(admin, "everything") | changed)]).warnings
+        return [warning for warning in found if "slot map" in warning]
+
+    admin, client = sim.connect("a"), sim.connect("a")
+    admin(f"CLIENT SETNAME {CLIENT_NAME}")
+    for wire, command in ((admin, "SLOTS"), (sim.connect("a", cluster_view=True), "SLOTS"), (client, "INFO")):
+        wire(f"CLUSTER {command}")
+    assert not warnings()
+    assert str(client("CLUSTER SLOTS")) == DISABLED
+    sim.run(2)
+    address = client("CLIENT INFO").decode().partition(" addr=")[2].split()[0]
+    assert warnings()[0].startswith(f"a refused {address} the slot map on `port` 2 s ago")
+    assert not warnings(refused_cluster_client_seconds="3600")
+    assert not warnings(strict_standalone="0")
+    admin("ACL SETUSER monitor on nopass +info")
+    admin("AUTH monitor any")
+    assert warnings()[0].startswith("a refused a client the slot map")

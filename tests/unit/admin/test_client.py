@@ -30,6 +30,8 @@ class Socket:
             raise TimeoutError("timed out")
         return data
 
+    def setsockopt(self, *_: int) -> None: ...
+
     def close(self) -> None: ...
 
 

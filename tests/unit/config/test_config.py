@@ -317,3 +317,16 @@ def test_config_set_is_atomic() -> None:
     with pytest.raises(KeyError, match="nonsense"):
         live.set({"maxclients": "7", "nonsense": "8"})
     assert live.config is before
+
+
+def test_valkeys_name_for_the_zone_is_accepted_everywhere(tmp_path: Path) -> None:
+    (tmp_path / "valkey.conf").write_text("availability-zone a\n")
+    configs = [
+        load(tmp_path / "valkey.conf", {}),
+        load(written(tmp_path, 'availability-zone = "a"'), {}),
+        load(environ={"RESPKV_AVAILABILITY_ZONE": "a"}),
+        load(environ={}, flags={"availability-zone": "a"}),
+    ]
+    assert [config.zone for config in configs] == ["a"] * 4
+    with pytest.raises(ConfigError, match="another name for zone"):
+        load(written(tmp_path, 'availability-zone = "a"\nzone = "b"'), {})
