@@ -7,7 +7,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: respkv-backup
-  # Not the nodes' label, by which their Services, their disruption budget and the update loop select pods.
+  # Not the nodes' label, by which their Services and their disruption budget select pods.
   labels: {app.kubernetes.io/name: respkv-backup}
 spec:
   # A destination has one archiver. If pods overlap after an eviction, the new one is refused and restarts.
@@ -62,4 +62,4 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-# Generated from the Helm chart in conf/chart; checksum b034adde9760.
+# Generated from the Helm chart in conf/chart; checksum 1a842b7f614a.

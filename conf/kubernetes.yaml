@@ -73,9 +73,9 @@ spec:
   serviceName: respkv-peers
   # No pod is ready without its peers, so OrderedReady would wait for respkv-0 forever. This field is immutable.
   podManagementPolicy: Parallel
-  # With Parallel, a rolling update can delete a pod while another is not ready. Restart the pods as the manual says.
   updateStrategy:
-    type: OnDelete
+    type: RollingUpdate
+    rollingUpdate: {partition: 0}  # so that a pod which you delete gets the new revision, even out of turn
   selector:
     matchLabels: {app.kubernetes.io/name: respkv}
   template:
@@ -83,7 +83,7 @@ spec:
       labels:
         app.kubernetes.io/name: respkv
     spec:
-      terminationGracePeriodSeconds: 30  # 5 for preStop, and 5 for the leadership transfer and commands in flight
+      terminationGracePeriodSeconds: 3600  # see preStop
       automountServiceAccountToken: false
       enableServiceLinks: false  # their variables would begin with RESPKV_, like the options
       securityContext:
@@ -172,21 +172,26 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 900
+            terminationGracePeriodSeconds: 30
           livenessProbe:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 30  # preStop would wait in vain for a node that hangs
           # A pod that is cut off gets no new clients; the others stay ready while one is down. A new pod is ready once it
-          # has caught up, so a drain waits for that.
+          # has caught up, so an update or a drain waits for that.
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 2
           lifecycle:
-            preStop:  # keeps accepting connections until the Service has dropped the pod
-              exec: {command: [sleep, "5"]}
+            # The sleep lets the Service drop the pod. The node then runs until its shards can spare it, because a rolling
+            # update deletes a pod even while another is down. The last 30 seconds of the grace period are for its shutdown.
+            preStop:
+              exec:
+                command: [sh, -c, "sleep 5; exec timeout 3565 /opt/respkv/bin/respkv node prepare-stop"]
           resources:  # a node uses about one core, and sizes its collection cache by the memory limit
             limits:
               memory: 2Gi
@@ -218,4 +223,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum 357cc5c8caef.
+# Generated from the Helm chart in conf/chart; checksum a6321266c622.

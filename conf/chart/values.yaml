@@ -1,7 +1,7 @@
 # Every value of the chart, with its default. docs/kubernetes.md has the procedures.
 #
-# `helm upgrade` restarts no node; its notes print the commands that do. It compares these values with the installed
-# cluster and refuses unsafe changes. `helm rollback`, `helm template` and Argo CD cannot make that comparison.
+# `helm upgrade` compares these values with the installed cluster and refuses unsafe changes. `helm rollback`,
+# `helm template` and Argo CD cannot make that comparison.
 #
 # Names of Kubernetes objects have only lowercase letters, digits, hyphens and dots, such as shop-cache.
 
@@ -24,6 +24,11 @@ removedNode: ""
 # Neither value can change later: use `nodes` and `respkv shard`. One founder is for development, and needs `nodes: 1`.
 founders: 3
 shards: 1
+
+# RollingUpdate replaces the pods one at a time. With OnDelete, a pod gets new values only when you delete it.
+updateStrategy: RollingUpdate
+# How long a deleted pod may keep running because its shards need it for a majority. It then stops regardless.
+terminationGracePeriodSeconds: 3600
 
 # Each node's volume; see docs/sizing.md. `helm uninstall` keeps the volumes, the Secret and the node ids.
 storage:

@@ -28,6 +28,11 @@ Url = Annotated[
         f"The password can be given in {AUTH_VARIABLE}."
     ),
 ]
+NodeUrl = Annotated[
+    str,
+    URL_FROM_ENVIRONMENT,
+    Parameter(help=f"The node: redis[s]://[user@]host:port. The password can be given in {AUTH_VARIABLE}."),
+]
 TLS_HELP: Final = {
     "cert": "Client certificate (PEM). Also RESPKVCLI_CERT.",
     "key": "Its private key (PEM). Also RESPKVCLI_KEY; a passphrase goes in RESPKVCLI_KEY_PASS.",

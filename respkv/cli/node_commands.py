@@ -6,8 +6,7 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from respkv.cli.connection import DEFAULT_URL, NO_TLS, URL_FROM_ENVIRONMENT, TlsFlags
-from respkv.cli.credentials import AUTH_VARIABLE
+from respkv.cli.connection import DEFAULT_URL, NO_TLS, URL_FROM_ENVIRONMENT, NodeUrl, TlsFlags
 from respkv.cli.output import print_error
 
 HEALTH = """Checks whether one node can serve clients, as GET /readyz does.
@@ -36,12 +35,6 @@ Other nodes are not affected. The change lasts until the node restarts, unless
 --rewrite saves it. The exit status is 1 if the node refuses either step.
 """
 
-_URL = Annotated[
-    str,
-    URL_FROM_ENVIRONMENT,
-    Parameter(help=f"The node: redis[s]://[user@]host:port. The password can be given in {AUTH_VARIABLE}."),
-]
-
 config = App(name="config", help="Reads or changes the options of a running node.", version_flags=[])
 
 
@@ -66,7 +59,7 @@ def _get(
     pattern: Annotated[str, Parameter(name="PATTERN", help="An option's name, or a glob pattern.")],
     /,
     *,
-    url: _URL = DEFAULT_URL,
+    url: NodeUrl = DEFAULT_URL,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import settings
@@ -77,7 +70,7 @@ def _get(
 @config.command(name="set", help=SET)
 def _set(
     *pairs: Annotated[str, Parameter(name="NAME VALUE", help="One or more options, which are set together.")],
-    url: _URL = DEFAULT_URL,
+    url: NodeUrl = DEFAULT_URL,
     rewrite: Annotated[bool, Parameter(help="Also save them in the node's configuration file.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:

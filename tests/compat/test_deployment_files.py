@@ -203,10 +203,12 @@ def test_selectors_ports_and_volumes_of_the_manifest_refer_to_what_exists() -> N
     assert f"USER {pod['securityContext']['runAsUser']}\n" in (ROOT / "conf/Dockerfile").read_text()
 
 
-def test_kubernetes_starts_all_pods_at_once_but_replaces_none_by_itself() -> None:
+def test_kubernetes_starts_all_pods_at_once_and_replaces_each_when_it_can_be_spared() -> None:
     require(str(TOOLS / "kubernetes-validate"))
     spec = manifest()["StatefulSet", "respkv"]["spec"]
-    assert (spec["podManagementPolicy"], spec["updateStrategy"]) == ("Parallel", {"type": "OnDelete"})
+    assert (spec["podManagementPolicy"], spec["updateStrategy"]["type"]) == ("Parallel", "RollingUpdate")
+    [container] = spec["template"]["spec"]["containers"]
+    assert container["lifecycle"]["preStop"]["exec"]["command"][-1].endswith("respkv node prepare-stop")
 
 
 def test_one_archiver_runs_with_the_image_password_and_restrictions_of_the_nodes() -> None:

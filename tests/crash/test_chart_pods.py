@@ -36,7 +36,6 @@ pytestmark = pytest.mark.campaign
 SHORT_LIFETIME = timedelta(seconds=40)  # the archiver must start and make its first backup within this time
 LONG_LIFETIME = timedelta(days=90)
 REFUSAL = re.compile("authentication|username-password|certificate", re.I)
-[UPDATE_LOOP] = sections("kubernetes.md")["Update"]
 [RESTORE] = sections("kubernetes.md")["Restore"]
 ADD_PASSWORD, REMOVE_PASSWORD, RESTORE_PASSWORD = sections("kubernetes.md")["Change the password"]
 
@@ -57,8 +56,7 @@ class Release(Namespace):
             "backup": {"enabled": True, "destination": s3.url("shop"), "existingSecret": "aws"},
         }
         super().__init__(directory, render(self.values, namespace=NAMESPACE, chart=source / "conf/chart"))
-        for pod in (*self.pods, self.archiver):
-            pod.install(source)
+        self.image = source
         self.password = self.sources["Secret", "respkv"]["password"]
         self.patch("Secret", "aws", s3.variables)
         self._authority = Authority(directory)
@@ -76,8 +74,7 @@ class Release(Namespace):
         """Applies the chart of `source`, whose program each pod runs from its next start on."""
         self.values |= values
         self.apply(render(self.values, namespace=NAMESPACE, chart=source / "conf/chart"))
-        for pod in (*self.pods, self.archiver):
-            pod.install(source)
+        self.image = source
 
     def wait_archived(self) -> dict[bytes, Any]:
         """Returns the archive's data once it covers the present without a gap."""
@@ -196,7 +193,6 @@ def outlive_certificate(release: Release) -> None:
 def change_password(release: Release, new: str, writers: list[Writer], through: str = "respkv-0") -> None:
     old = release.password
     release.follow(ADD_PASSWORD.replace("respkv-0", through), NEW=new)
-    release.follow(UPDATE_LOOP)
     release.wait_archived()  # the archiver has had to reconnect to every node
     release.password = new
     wait_for_writes(writers)
@@ -214,7 +210,7 @@ def check_maxmemory(release: Release, limit_bytes: int) -> None:
 def update(release: Release) -> None:
     release.upgrade(resources={"limits": {"memory": "3Gi"}})
     check_maxmemory(release, 2 << 30)
-    release.follow(UPDATE_LOOP)
+    release.replace_pods()
     check_maxmemory(release, 3 << 30)
 
 
@@ -266,7 +262,7 @@ def upgrade_and_roll_back(directory: Path) -> None:
         for source in (ROOT, directory / "released"):
             wait_for_writes(writers)
             release.upgrade(source)
-            release.follow(UPDATE_LOOP)
+            release.replace_pods()
             release.follow("kubectl rollout restart deployment/respkv-backup")
             for pod in release.running():
                 info = release.pod_client(pod).info("everything")

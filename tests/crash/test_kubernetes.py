@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support.chart import HELM, render
 from tests.support.cluster import wait_until
 from tests.support.deployment import TOOLS, manifest
 from tests.support.machines import PASSWORD, SECRET, require, run_isolated
@@ -75,7 +77,6 @@ def rotate_secret_and_update(cluster: StatefulSet) -> None:
         cluster.patch("Secret", "respkv", {"cluster-secret": "\n".join(lines)})
         wait_until(lambda n=step: all(pod.log().count("cluster_secret_reloaded") == n for pod in founders), "a reload")
     for pod in founders:
-        wait_until(lambda pod=pod: pod.execute("/opt/respkv/bin/respkv", "status", check=False), "all are ready")
         pod.terminate()
         for other in founders:
             if other is not pod:
@@ -129,6 +130,21 @@ def test_the_lifecycle_of_the_stateful_set(tmp_path: Path) -> None:
     run_isolated(lifecycle, tmp_path)
 
 
+def end_of_grace_period(directory: Path) -> None:
+    cluster = StatefulSet(directory)
+    cluster.apply(render({"terminationGracePeriodSeconds": 60, "auth": {"existingSecret": "respkv"}}))
+    found(cluster)
+    first, _, third, _ = cluster.pods
+    first.kill()
+    third.terminate()
+    assert ("respkv-0 is down" in third.log(), "can stop" in third.log()) == (True, False)
+
+
+def test_a_pod_that_is_needed_shuts_down_at_the_end_of_its_grace_period(tmp_path: Path) -> None:
+    require(str(HELM), str(TOOLS / "kubernetes-validate"), "bash")
+    run_isolated(end_of_grace_period, tmp_path)
+
+
 def recovery(directory: Path) -> None:
     """Follows "Lost majority" of docs/kubernetes.md. The survivor is not the first pod that the others join through."""
     cluster = StatefulSet(directory)
@@ -144,7 +160,7 @@ def recovery(directory: Path) -> None:
 
     cluster.patch("ConfigMap", "respkv-maintenance", {"paused": "yes"})
     for pod in founders:
-        pod.terminate()
+        pod.terminate(grace_s=3)
     for pod in (first, third):
         pod.replace_volume()
         cluster.patch("ConfigMap", "respkv-node-ids", {pod.name: f"{pod.name}b"})
@@ -157,8 +173,8 @@ def recovery(directory: Path) -> None:
         pod.wait_for("startupProbe", "readinessProbe")
     survivor.execute("/opt/respkv/bin/respkv", "shard", "replicas", "3", "--yes")
     assert sorted(cluster.status()["shards"][0]["voters"]) == ["respkv-0b", "respkv-1", "respkv-2b"]
-    for pod in founders:
-        pod.terminate()
+    with ThreadPoolExecutor(len(founders)) as pool:
+        list(pool.map(Pod.terminate, founders))
     cluster.roll_out(*founders)
 
 

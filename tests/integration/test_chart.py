@@ -207,10 +207,10 @@ class TestRendering:
     def test_a_sole_founder_does_not_join_itself(self) -> None:
         assert "RESPKV_JOIN" not in variables(pod(render({"founders": 1, "nodes": 1})))
 
-    def test_the_notes_restart_only_the_nodes_of_their_release(self, tmp_path: Path) -> None:
-        notes = render_notes(tmp_path, {})
-        assert "get pods -l app.kubernetes.io/name=shop-respkv -o name" in notes
-        assert "readyReplicas}'=3 statefulset/shop-respkv" in notes
+    @pytest.mark.parametrize(("strategy", "wait"), [("RollingUpdate", "status"), ("OnDelete", "readyReplicas}'=3")])
+    def test_the_notes_wait_for_the_nodes_of_their_release(self, tmp_path: Path, strategy: str, wait: str) -> None:
+        notes = render_notes(tmp_path, {"updateStrategy": strategy})
+        assert f"{wait} statefulset/shop-respkv" in notes
         assert notes.count("kubectl ") == notes.count("kubectl -n live ")
 
     @pytest.mark.parametrize(("enabled", "disabled"), [("tls", "backup"), ("backup", "tls")])
@@ -268,6 +268,8 @@ class TestRendering:
             ({"options": {"sentinel-master-name": True}}, "Put it in quotes"),
             ({"tls": {"ca": {"secret": "a", "configMap": "b"}}}, "from one object"),
             ({"shards": 101}, "shards"),
+            ({"updateStrategy": "Recreate"}, "updateStrategy"),
+            ({"terminationGracePeriodSeconds": 10}, "terminationGracePeriodSeconds"),
             ({"founders": 2}, "founders"),
             ({"storage": {"size": "10GB"}}, "size"),
             ({"storage": {"size": 10}}, "such as 10Gi"),

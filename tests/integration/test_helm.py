@@ -174,9 +174,10 @@ def test_the_example_manifests_apply_over_the_released_ones(namespace: Namespace
     for example in examples:
         output = namespace.kubectl("apply", "--filename=-", stdin=CURRENT.python("-m", "respkv", "example", example))
         assert "created" not in output
-    assert uids(namespace.wait_pods(3)) == pods
+    updated = uids(namespace.wait_pods(3))
+    assert [name for name in pods if updated[name] != pods[name]] == ["respkv-2"]
     for service in namespace.get("services").values():
-        assert uids(namespace.get("pods", service["spec"]["selector"])) == pods
+        assert uids(namespace.get("pods", service["spec"]["selector"])) == updated
     assert credentials(namespace) == CREDENTIALS
     assert namespace.get("configmaps")["respkv-node-ids"]["data"] == {"respkv-0": "respkv-0b"}
     namespace.kubectl("delete", "pod", "respkv-0")
@@ -224,26 +225,37 @@ def test_patched_config_maps_survive(namespace: Namespace) -> None:
 # -- restarts
 
 
-def test_a_pod_gets_the_new_revision_only_when_it_is_deleted(namespace: Namespace) -> None:
+def test_with_on_delete_a_pod_gets_the_new_revision_only_when_it_is_deleted(namespace: Namespace) -> None:
     deploy(namespace, "image.tag=old")
     pods = uids(namespace.wait_pods(3))
     namespace.set_ready(*PODS)
-    deploy(namespace, "image.tag=new")
+    deploy(namespace, "image.tag=new", "updateStrategy=OnDelete")
     assert uids(namespace.wait_pods(3)) == pods
     namespace.kubectl("delete", "pod", "respkv-1")
     assert images(namespace.wait_pods(3)) == ["respkv:old", "respkv:new", "respkv:old"]
 
 
-def test_a_rolling_update_would_delete_a_ready_pod_while_another_is_not_ready(namespace: Namespace) -> None:
-    """This is why the chart uses OnDelete."""
-    deploy(namespace)
-    pods = uids(namespace.wait_pods(3))
-    namespace.set_ready("respkv-0", ready=False)
+def test_a_rolling_update_deletes_a_ready_pod_while_another_is_not_ready(namespace: Namespace) -> None:
+    """This is why the preStop hook waits."""
+    deploy(namespace, "image.tag=old")
+    namespace.wait_pods(3)
     namespace.set_ready("respkv-1", "respkv-2")
-    namespace.kubectl("wait", "statefulset/respkv", "--for=jsonpath={.status.readyReplicas}=2")
-    namespace.patch("statefulset", "respkv", {"spec": {"updateStrategy": {"type": "RollingUpdate"}}})
-    namespace.kubectl("rollout", "restart", "statefulset/respkv")
-    assert [name for name, uid in uids(namespace.wait_pods(3)).items() if uid != pods[name]] == ["respkv-2"]
+    deploy(namespace, "image.tag=new")
+    assert images(namespace.wait_pods(3)) == ["respkv:old", "respkv:old", "respkv:new"]
+
+
+def test_pods_without_the_hook_are_replaced_only_while_those_below_are_ready(
+    namespace: Namespace, tmp_path: Path
+) -> None:
+    deploy(namespace, "image.tag=old", chart=LATEST.program(tmp_path).root / "conf/chart")
+    namespace.wait_pods(3)
+    namespace.set_ready("respkv-0", "respkv-2")
+    refused(namespace, saying="respkv-1 is not ready, and respkv-2 comes from an earlier chart")
+    namespace.set_ready("respkv-1")
+    namespace.helm("upgrade", "respkv", CHART, "--reuse-values", "--set=image.tag=bad")
+    assert images(namespace.wait_pods(3)) == ["respkv:old", "respkv:old", "respkv:bad"]
+    deploy(namespace, "image.tag=new")
+    assert images(namespace.wait_pods(3)) == ["respkv:old", "respkv:old", "respkv:new"]
 
 
 def test_the_disruption_budget_refuses_to_evict_a_second_pod(namespace: Namespace) -> None:

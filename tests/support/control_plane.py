@@ -2,7 +2,7 @@
 
 The servers and their clients share a private network namespace that has only loopback, and inherit no variables, so
 they cannot reach a real cluster. There is no scheduler and no kubelet: no container runs, a deleted pod disappears at
-once, and the test sets the status of pods.
+once, and the test sets the status of pods, unless it uses `tests.support.kubelet`.
 """
 
 from __future__ import annotations
@@ -72,9 +72,9 @@ class ControlPlane:
             raise ToolError(done.stderr)
         return done.stdout
 
-    def create_namespace(self) -> Namespace:
+    def create_namespace(self, name: str = "") -> Namespace:
         """Creates a Kubernetes namespace that admits only pods of the `restricted` Pod Security level."""
-        namespace = Namespace(self, f"test-{secrets.token_hex(4)}")
+        namespace = Namespace(self, name or f"test-{secrets.token_hex(4)}")
         metadata = {"name": namespace.name, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
         namespace.create({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
         return namespace
@@ -131,12 +131,17 @@ class Namespace:
         self.create(eviction, f"--raw=/api/v1/namespaces/{self.name}/pods/{pod}/eviction")
 
 
-@contextmanager
-def running_control_plane(directory: Path) -> Iterator[ControlPlane]:
-    """Runs a control plane with its credentials and logs in `directory`, or skips the test if it cannot run here."""
+def require_control_plane() -> None:
+    """Skips the test if a control plane cannot run here."""
     require("nsenter", *(str(TOOLS / name) for name in _PROGRAMS))
     if reason := unavailable_reason():
         pytest.skip(reason)
+
+
+@contextmanager
+def running_control_plane(directory: Path) -> Iterator[ControlPlane]:
+    """Runs a control plane with its credentials and logs in `directory`, or skips the test if it cannot run here."""
+    require_control_plane()
     _write_credentials(directory)
     with subprocess.Popen(
         isolated(["sh", "-c", _SERVERS]),

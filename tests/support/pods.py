@@ -10,9 +10,11 @@ import base64
 import http.client
 import itertools
 import json
+import os
 import re
 import shlex
 import shutil
+import signal
 import socket
 import subprocess
 import tempfile
@@ -141,10 +143,18 @@ class Pod(Machine):
         assert self.process is not None
         return self.process.wait(STOP_S)
 
-    def terminate(self) -> None:
+    def terminate(self, grace_s: float | None = None) -> None:
+        """Runs the preStop hook, whose failure the kubelet only reports, and stops the process."""
         assert self.process is not None
         if "lifecycle" in self.container:
-            self.execute(*self.container["lifecycle"]["preStop"]["exec"]["command"])
+            hook = self.command(self.container["lifecycle"]["preStop"]["exec"]["command"])
+            with (self.root / "respkv.log").open("ab") as log:
+                running = subprocess.Popen(hook, stdout=log, stderr=log, env=self.environment(), process_group=0)
+            try:
+                running.wait(grace_s)
+            except subprocess.TimeoutExpired:
+                os.killpg(running.pid, signal.SIGTERM)
+                running.wait()
         self.process.terminate()
         assert self.exit_status() == 0
 
@@ -180,6 +190,7 @@ class Namespace:
 
     def __init__(self, directory: Path, objects: Objects) -> None:
         create_bridge()
+        self.image = ROOT  # the program of new pods
         self.sources: Sources = {}
         self.apply(objects)
         self.pods = [Pod(directory, f"respkv-{ordinal}", ordinal + 1, self.sources) for ordinal in range(4)]
@@ -194,7 +205,6 @@ class Namespace:
         self.objects = objects
         self.spec = objects["StatefulSet", "respkv"]["spec"]
         assert self.spec["podManagementPolicy"] == "Parallel"
-        assert self.spec["updateStrategy"] == {"type": "OnDelete"}
         assert objects["Service", self.spec["serviceName"]]["spec"]["publishNotReadyAddresses"]
         for (kind, name), each in objects.items():
             data = each.get("data") or {}
@@ -218,10 +228,14 @@ class Namespace:
 
     def create(self, *pods: Pod) -> None:
         for pod in pods:
-            pod.spec = self.spec["template"]["spec"]
-            pod.set_address(next(self._numbers))
-            self._publish_names()
-            pod.start()
+            self.start(pod, self.spec["template"]["spec"], self.image)
+
+    def start(self, pod: Pod, spec: dict[str, Any], image: Path) -> None:
+        pod.spec = spec
+        pod.install(image)
+        pod.set_address(next(self._numbers))
+        self._publish_names()
+        pod.start()
 
     def _publish_names(self) -> None:
         """Rewrites the hosts file. Without a proxy, the name of each Service resolves to all pods."""
@@ -234,8 +248,16 @@ class Namespace:
         for pod in self.pods[: self.spec["replicas"]]:
             pod.wait_for("startupProbe", "livenessProbe", "readinessProbe")
 
+    def replace_pods(self) -> None:
+        """Does what the controller does in a rolling update."""
+        for pod in reversed(self.running()):
+            pod.terminate()
+            self.create(pod)
+            pod.wait_for("startupProbe", "readinessProbe")
+
     def create_archiver(self) -> None:
         self.archiver.spec = self.objects["Deployment", "respkv-backup"]["spec"]["template"]["spec"]
+        self.archiver.install(self.image)
         self.archiver.start()
 
     def run_script(self, script: str) -> None:
@@ -254,9 +276,6 @@ class Namespace:
     def _kubectl(self, words: list[str]) -> tuple[int, str]:
         pods = {prefix + pod.name: pod for pod in self.pods for prefix in ("", "pod/")}
         match words:
-            case ["get", "pods", "-l", selector, "-o", "name"]:
-                assert dict(pair.split("=") for pair in selector.split(",")) == self.spec["selector"]["matchLabels"]
-                return 0, " ".join(f"pod/{pod.name}" for pod in self.running())
             case ["exec", "deployment/respkv-backup", "--", *command]:
                 return int(not self.archiver.execute(*command, check=False)), ""
             case ["exec", name, "--", *command]:
@@ -267,6 +286,10 @@ class Namespace:
                 self.create(pods[name])
             case ["patch", "secret", name, "--patch", patch]:
                 self.patch("Secret", name, json.loads(patch)["stringData"])
+            case ["rollout", "restart", "statefulset/respkv"]:
+                self.replace_pods()
+            case ["rollout", "status", "statefulset/respkv"]:
+                self.wait_ready()
             case ["rollout", "restart", "deployment/respkv-backup"]:
                 self.archiver.terminate()
                 self.create_archiver()

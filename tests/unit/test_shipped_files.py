@@ -43,14 +43,19 @@ def test_a_tool_stops_before_a_local_node_but_does_not_need_one(unit: str) -> No
     [
         ("conf/respkv.service", "TimeoutStopSec="),
         ("conf/compose.yaml", "stop_grace_period: "),
-        ("conf/kubernetes.yaml", "terminationGracePeriodSeconds: "),
-        ("conf/chart/templates/statefulset.yaml", "terminationGracePeriodSeconds: "),
         ("conf/Dockerfile", "--stop-timeout "),
         ("docs/install.md", "--stop-timeout "),
     ],
 )
 def test_every_supervisor_gives_a_stopping_node_the_same_time(file: str, setting: str) -> None:
     assert re.findall(rf"{setting}(\d+)", (ROOT / file).read_text()) == [f"{STOP_GRACE_S:.0f}"]
+
+
+def test_kubernetes_gives_it_that_time_after_the_hook_or_a_failed_probe() -> None:
+    text = (ROOT / "conf/kubernetes.yaml").read_text()
+    pod_s, *probes_s = map(int, re.findall(r"terminationGracePeriodSeconds: (\d+)", text))
+    [hook_s] = re.findall(r"sleep (\d+); exec timeout (\d+)", text)
+    assert [pod_s - sum(map(int, hook_s)), *probes_s] == [STOP_GRACE_S] * 3
 
 
 def test_no_supervisor_kills_a_node_that_waits_for_pops() -> None:

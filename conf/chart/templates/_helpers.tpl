@@ -15,6 +15,11 @@
   {{- required $message .Values.image.repository }}:{{ ternary .Chart.AppVersion .Values.image.tag (has (toString .Values.image.tag) (list "" "<nil>")) -}}
 {{- end -}}
 
+{{/* `helm upgrade --reuse-values` takes the defaults from the installed chart, which may lack this value. */}}
+{{- define "respkv.updateStrategy" -}}
+  {{- .Values.updateStrategy | default "RollingUpdate" -}}
+{{- end -}}
+
 {{- define "respkv.authSecret" -}}
   {{- .Values.auth.existingSecret | default (include "respkv.name" .) -}}
 {{- end -}}

@@ -5,7 +5,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}-backup
-  # Not the nodes' label, by which their Services, their disruption budget and the update loop select pods.
+  # Not the nodes' label, by which their Services and their disruption budget select pods.
   labels: {app.kubernetes.io/name: {{ $name }}-backup}
 spec:
   # A destination has one archiver. If pods overlap after an eviction, the new one is refused and restarts.

@@ -5,8 +5,8 @@
 {{- $set := lookup "apps/v1" "StatefulSet" $namespace $name -}}
 {{- $idMap := lookup "v1" "ConfigMap" $namespace (print $name "-node-ids") -}}
 {{- $ids := $idMap.data | default dict -}}
-{{- $stop := print "stop all nodes with `" $kubectl " delete statefulset,pod -l app.kubernetes.io/name=" $name
-    " --cascade=foreground`, which keeps the volumes, and upgrade again." -}}
+{{- $stop := print "stop all nodes with `" $kubectl " delete pod,statefulset -l app.kubernetes.io/name=" $name
+    " --grace-period=30 --cascade=foreground`, which keeps the volumes, and upgrade again." -}}
 
 {{- /* The name. Unlike the StatefulSet and the node ids, NAME-maintenance exists exactly as long as the release. */ -}}
 {{- if and .Release.IsUpgrade (not $set) -}}
@@ -76,6 +76,26 @@
     {{- if eq (get $ids $pod | default $pod) (toString $.Values.removedNode) -}}
       {{- fail (print "The id " $.Values.removedNode " was removed and cannot be used again. Delete the claim data-" $pod
           ", and give " $pod " a new id in the ConfigMap " $name "-node-ids.") -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+
+{{- /* A rolling update deletes the highest outdated pod, whatever the state of those below it. That is safe only if the
+    pod's own preStop hook waits for them. */ -}}
+{{- if and (eq (include "respkv.updateStrategy" .) "RollingUpdate") (ge (int $installed.nodes) 3) -}}
+  {{- $down := "" -}}
+  {{- range until (min $installed.nodes .Values.nodes | int) -}}
+    {{- $podName := printf "%s-%d" $name . -}}
+    {{- $pod := lookup "v1" "Pod" $namespace $podName -}}
+    {{- $ready := false -}}
+    {{- range ($pod.status).conditions -}}
+      {{- $ready = or $ready (and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp)) -}}
+    {{- end -}}
+    {{- if not $ready -}}
+      {{- $down = $podName -}}
+    {{- else if and $down (not (toJson (first $pod.spec.containers).lifecycle | contains "prepare-stop")) -}}
+      {{- fail (print "The pod " $down " is not ready, and " $podName " comes from an earlier chart, so it would stop "
+          "without waiting for a majority. Upgrade when all pods are ready, or set updateStrategy=OnDelete.") -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}
@@ -158,7 +178,7 @@
   {{- $maintenance := (lookup "v1" "ConfigMap" $namespace (print $name "-maintenance")).data | default dict -}}
   {{- if and (ne $oldEngine $newEngine) (not (hasKey $maintenance "paused")) -}}
     {{- fail (print "The engine must match the data. Set options.engine=" $oldEngine ". Or, with downtime, add the key "
-        "paused to the ConfigMap " $name "-maintenance, upgrade, delete the pods, run `respkv convert /data --to "
-        $newEngine "` in each, and remove the key.") -}}
+        "paused to the ConfigMap " $name "-maintenance, upgrade, delete the pods with --grace-period=30, run "
+        "`respkv convert /data --to " $newEngine "` in each, and remove the key.") -}}
   {{- end -}}
 {{- end -}}
