@@ -278,18 +278,16 @@ def secret_changed_first(directory: Path) -> None:
     with S3Mock() as s3:
         release = Release(directory, s3)
         release.create_archiver()
-        _, *others = founders = release.pods[:3]
-        # Each node enforces its own password at first. Once the users are replicated, a start applies it to all.
-        for new, accept_old in (("second-password", others), ("third-password", [])):
-            release.wait_archived()
-            release.patch("Secret", "respkv", {"password": new})
-            release.follow("kubectl delete pod/respkv-0")
-            release.wait_ready()
-            wait_until(lambda each=accept_old: release.accepting(release.password) == each, "the edit is applied")
-            assert release.accepting(new) == [pod for pod in founders if pod not in accept_old]
-            release.follow(RESTORE_PASSWORD)
-            wait_until(lambda: release.accepting(release.password) == founders, "the old password is accepted")
-            change_password(release, new, [], through="respkv-2")
+        founders, new = release.pods[:3], "second-password"
+        release.wait_archived()
+        release.patch("Secret", "respkv", {"password": new})
+        release.follow("kubectl delete pod/respkv-0")
+        release.wait_ready()
+        wait_until(lambda: not release.accepting(release.password), "the start applies the edit to all nodes")
+        assert release.accepting(new) == founders
+        release.follow(RESTORE_PASSWORD)
+        wait_until(lambda: release.accepting(release.password) == founders, "the old password is accepted")
+        change_password(release, new, [], through="respkv-2")
 
 
 def full_memory(directory: Path) -> None:
