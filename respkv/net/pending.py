@@ -55,6 +55,10 @@ class PendingConnections:
     def trim(self) -> None:
         """Closes the oldest connections beyond the limit."""
         while self._open and len(self._open) > self._limit():
-            oldest = next(iter(self._open))
-            self._closing.add(oldest)
-            self._open.pop(oldest)()
+            self.close(next(iter(self._open)))
+
+    def close(self, protocol: object) -> None:
+        """Closes a connection to make room for another, unless it is closing already."""
+        if protocol in self._open:
+            self._closing.add(protocol)
+            self._open.pop(protocol)()

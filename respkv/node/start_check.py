@@ -68,7 +68,7 @@ async def _check(config: Config, pid: int | None) -> str:
     check_segments(config.dir, held)
     _check_permissions(config.dir)
     _check_users(config)
-    _warn(config, stored.map)
+    _warn(config, stored.map, found)
     await _check_ports(config, pid, has_peers=needs_listener(stored.map), cluster=found.cluster)
     may_serve = found.joined or may_bootstrap(config) or stored.map.revision
     if not may_serve and not await peer_tls.has_running_member(config, tunables):
@@ -96,7 +96,10 @@ def _check_users(config: Config) -> None:
         log.warning("no_password", reason=f"unless ACL SETUSER has set one, {reason}" if is_unknown else reason)
 
 
-def _warn(config: Config, cluster_map: ClusterMap) -> None:
+def _warn(config: Config, cluster_map: ClusterMap, found: manifest.Manifest) -> None:
+    if found.node != config.node:
+        owner = manifest.wrong_owner(config.dir, found.node, config.node)
+        log.warning("config_remark", option="dir", reason=f"{owner}: it starts only if all nodes have this copy")
     if problem := redis_files.describe(config.dir):
         log.warning("config_remark", option="dir", reason=f"a node without keys cannot start: {config.dir} {problem}")
     startup.warn_about_cluster(config, cluster_map.topology)

@@ -151,6 +151,9 @@ def test_beside_a_running_node_only_the_ports_of_other_processes_are_refused(
     with running_cluster(tmp_path, nodes=1, shards=1) as cluster:
         [node] = cluster.nodes
         node.freeze()
+        if os.geteuid() == 0:  # as under systemd, where root checks for the service's user
+            for path in (node.directory, node.directory / "respkv.pid"):
+                os.chown(path, 1234, 1234)
         before = snapshot(tmp_path)
         checked, refused = server(CHECK, *node.arguments), server(CHECK, *node.arguments, "--metrics-port", str(taken))
         assert snapshot(tmp_path) == before
@@ -186,3 +189,11 @@ def test_a_file_that_the_user_cannot_read_is_refused(used: Path, monkeypatch: py
     with capture_logs() as events:
         assert start_check.run(load(used / "respkv.toml", {}), None) is None
     assert "chown -R" in events[-1]["error"]
+
+
+@pytest.mark.campaign
+def test_it_warns_of_the_directory_of_another_member(server: Run, tmp_path: Path) -> None:
+    with running_cluster(tmp_path, nodes=2, shards=1) as cluster:
+        cluster.stop()
+    checked = server(CHECK, *cluster["n1"].arguments, "--dir", str(cluster["n2"].directory))
+    assert "belongs to node n2, not to n1" in str(checked.events[0]["reason"])

@@ -201,6 +201,11 @@ class ClientCapacity:
             if not transport.is_closing():
                 protocol.data_received(data)
 
+        if self.pending.unused <= 0 and len(self._waiting) >= RESERVED_CLIENTS:
+            # Otherwise a storm of reconnections displaces each TLS handshake, which takes longer than a rejection.
+            oldest = next(iter(self._waiting))
+            del self._waiting[oldest]
+            self.pending.close(oldest)
         rejected = _Rejected(transport, error, on_data=on_data, on_refused=self._on_refused, on_lost=on_lost)
         self.pending.add(rejected, rejected.abort)
         return rejected

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -138,3 +139,11 @@ def test_a_relayed_query_gets_the_reserve() -> None:
         client = sim.connect("b")
         assert client("CONFIG SET maxclients 1") == b"OK"
         assert b"reserved_clients:1" in sim.connect("a")("CLUSTER RELAY b INFO respkv")
+
+
+def test_rejected_clients_displace_each_other_and_not_a_handshake(sim: Sim) -> None:
+    limit_to(sim, 1)
+    cancel = Mock()
+    sim["a"].server.clients.capacity.pending.add("handshake", cancel)
+    assert {other.rest() for other in [sim.connect("a") for _ in range(3 * RESERVED_CLIENTS)]} == {REFUSED}
+    cancel.assert_not_called()
