@@ -293,6 +293,7 @@ def _main(words: list[str]) -> int:
     threading.Thread(target=_exit_with_parent, args=(os.getppid(), temporary or None), daemon=True).start()
     from respkv.cli import server
     from respkv.cli.output import refuse
+    from respkv.reporting import suggestions
 
     def report(state: bytes) -> None:
         with suppress(OSError):  # the program has ended
@@ -300,7 +301,8 @@ def _main(words: list[str]) -> int:
 
     try:
         given = dict(flag.removeprefix("--").split("=", 1) for flag in flags)
-        return server.run(given, partial(report, _LISTENING), partial(report, _LOADING))
+        with suggestions.command_line():  # without its address, a suggested command would go to another server
+            return server.run(given, partial(report, _LISTENING), partial(report, _LOADING))
     except ConfigError as error:
         return refuse(error)
 

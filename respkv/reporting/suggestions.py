@@ -6,8 +6,10 @@ process that shows the message does, so everything that prints or logs calls `co
 program, the server's address, and the missing arguments. An argument that is not known stays in upper case.
 
 A command's *name*, as in "`respkv recover` was interrupted", is not a suggestion, and is left unchanged. So is text in
-quotes, where messages put users' names and keys. No password is ever added. Outside `command_line`, as in an embedded
-server, no text is changed.
+quotes, where messages put users' names and keys. No password is ever added. Outside `command_line`, no text is
+changed.
+
+A new suggestion needs a step in `tests/compat/test_suggested_commands.py`, which runs each one.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ NAMES: Final = frozenset((
 _ARGUMENTS: Final = {
     "backup list": "DEST", "compare": "SOURCE", "export": "FILE", "node address": "NODE HOST:PORT",
     "node remove": "NODE", "node replace": "OLD NEW", "server --join": "HOST:PORT", "shard move": "SHARD FROM TO",
-    "shard remove": "SHARD", "shard replicas": "N",
+    "shard remove": "SHARD", "shard replicas": "N", "recover --rebuild-corrupt-shards": "DIR...",
 }  # fmt: skip
 _CONNECTS: Final = re.compile(
     r"(backup forget|change|compare|config|export|health|import|node|shard|shell|status|top|verify)\b"
@@ -59,7 +61,7 @@ _known: _Known | None = None
 
 @contextmanager
 def command_line() -> Iterator[None]:
-    """Enables `complete` while the `respkv` command runs."""
+    """Enables `complete` while the `respkv` command or an embedded server's process runs."""
     global _known
     outer, _known = _known, _Known()
     try:
@@ -105,8 +107,10 @@ def command(arguments: str) -> str:
     known = _known or _Known()
     if arguments in _ARGUMENTS:
         arguments += f" {_ARGUMENTS[arguments]}"
-    first, space, last = arguments.rpartition(" ")
     flags = known.server_flags if _CONNECTS.match(arguments) else ""
+    if arguments.startswith("shell "):  # all words after its options go to the server
+        return f"{_program()} shell{flags}{arguments.removeprefix('shell')}"
+    first, space, last = arguments.rpartition(" ")
     return f"{_program()} {first}{space}{known.arguments.get(last, last)}{flags}"
 
 

@@ -1,4 +1,4 @@
-"""Parses respkv's source code, and finds the log events in it."""
+"""Parses respkv's source code, and finds the log events and the suggested commands in it."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 import respkv
+from respkv.reporting.suggestions import NAMES
 
 LEVELS = {"debug", "info", "warning", "error", "exception", "critical"}
 _LOGGER = re.compile(r"(log|audit_log|event|structlog)\b")  # also matches `log.bind(...)` and `structlog.get_logger()`
+_SUGGESTS = r"(suggestions\.)?suggest|suggestions\.command"
 
 
 class LogEvent(NamedTuple):
@@ -58,3 +60,22 @@ def log_events() -> Iterator[LogEvent]:
                         for name in (event.body, event.orelse) if isinstance(event, ast.IfExp) else (event,):
                             shown = str(name.value) if isinstance(name, ast.Constant) else ast.unparse(name)
                             yield LogEvent(f"{file.name}:{node.lineno}", level, shown)
+
+
+def suggestions_in_source() -> set[str]:
+    """Returns the arguments of each command that a message or the banner suggests.
+
+    `<>` stands for a field of an f-string, and `<path>` for a variable argument of `suggest`.
+    """
+    found = set()
+    for file, module in modules(r"`respkv |suggest\(|suggestions\.command\("):
+        if file.stem == "suggestions":
+            continue
+        # Texts of several lines are help and generated files.
+        found |= {
+            each for text in literals(module) if "\n" not in text for each in re.findall("`respkv ([^`]+)`", text)
+        }
+        for node in ast.walk(module):
+            if isinstance(node, ast.Call) and re.fullmatch(_SUGGESTS, ast.unparse(node.func)):
+                found.add(" ".join(arg.value if isinstance(arg, ast.Constant) else "<path>" for arg in node.args))
+    return found - NAMES

@@ -14,15 +14,15 @@ from pathlib import Path
 
 import pytest
 
-from respkv.cli import banner, main
+from respkv.cli import banner, commands, main
 from respkv.cli.backup import destination_of
 from respkv.cli.commands import app
 from respkv.cli.connection import NO_TLS, SourceTlsFlags
 from respkv.config import load
 from respkv.reporting import log, suggestions
 from respkv.reporting.suggestions import complete
-from tests.support.cluster import START_S, environment, free_ports
-from tests.support.source import literals, modules
+from tests.support.cluster import ROOT, START_S, environment, free_ports
+from tests.support.source import suggestions_in_source
 
 
 @pytest.fixture
@@ -43,19 +43,29 @@ def pasted(text: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("script")
-def test_every_suggestion_in_the_source_is_a_whole_command_for_the_right_server() -> None:
+def test_every_suggestion_in_the_source_is_a_whole_command_for_the_right_server(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def parse_only(words: list[str], **_options: object) -> None:
+        function, arguments, _ = app.parse_args(words, exit_on_error=False)
+        connects = {"url", "flags"} & set(function.__annotations__) and words[0] != "server"
+        assert ("db1:7001" in repr(arguments)) == bool(connects), words
+
+    monkeypatch.setattr(commands, "app", parse_only)
     suggestions.use_server("db1:7001", {})
-    texts = (text for file, module in modules("`respkv ") if file.stem != "suggestions" for text in literals(module))
-    # Texts of several lines are help and generated files.
-    found = {each for text in texts if "\n" not in text for each in re.findall("`respkv ([^`]+)`", text)}
+    found = suggestions_in_source()
     assert len(found) > 30
-    for suggestion in found - suggestions.NAMES - {"example config"}:
+    for suggestion in found:
         assert not re.match("(check|cluster|convert|recover|server).*<>", suggestion), "a path needs `suggest`"
         words = pasted(complete(f"`respkv {re.sub(r'<>|(?<= )N$', '1', suggestion)}`"))[1:]
-        if "--help" not in words:
-            function, arguments, _ = app.parse_args([re.sub("^(SHARD|N)$", "1", w) for w in words], exit_on_error=False)
-            connects = {"url", "flags"} & set(function.__annotations__) and words[0] != "server"
-            assert ("db1:7001" in repr(arguments)) == bool(connects), suggestion
+        if not {"--help", "--version"} & set(words) and "<path>" not in words:
+            assert commands.run([re.sub("^(SHARD|N)$", "1", word) for word in words]) == 0, capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_every_suggestion_in_the_source_has_a_step_that_runs_it() -> None:
+    steps = (ROOT / "tests/compat/test_suggested_commands.py").read_text()
+    assert {each for each in suggestions_in_source() if f'"{each}"' not in steps} == set()
 
 
 def test_the_program_has_its_path_unless_every_terminal_finds_it(script: Path, monkeypatch: pytest.MonkeyPatch) -> None:
