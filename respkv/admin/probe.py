@@ -52,8 +52,8 @@ def readiness_problem(address: Address, timeout_s: float) -> Problem | None:
 def first_answering(addresses: Sequence[Address]) -> tuple[int, list[str]]:
     """Returns the index of the first node that answers, and why each earlier one was skipped. Raises ClientError.
 
-    A rejected login is an answer, which the tool then reports. A node that cannot serve, because it is loading or
-    cut off from the majority, is selected only if no other node can. A single node is not asked.
+    A rejected login is an answer, which the tool then reports. A node that cannot serve, because it is loading, paused
+    or cut off from the majority, is selected only if no other node can. A single node is not asked.
     """
     if len(addresses) == 1:
         return 0, []
@@ -71,11 +71,14 @@ def first_answering(addresses: Sequence[Address]) -> tuple[int, list[str]]:
 
 
 def _serving_problem(address: Address) -> Problem | None:
+    has_answered = False
     try:
         with Client(address, ANSWER_S) as client:
+            client.identify()  # a paused node answers this
+            has_answered = True
             client.call("PING")
     except ClientError as error:
         if error.code not in _LOGIN_ERRORS:
-            return Problem(str(error).removeprefix(f"cannot connect to {address}: "), bool(error.code))
+            return Problem(str(error).removeprefix(f"cannot connect to {address}: "), has_answered or bool(error.code))
     problem = readiness_problem(address, ANSWER_S)
     return problem if problem is not None and problem.has_answered else None  # Redis has no readiness check

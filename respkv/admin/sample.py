@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -12,18 +13,14 @@ from urllib.parse import unquote
 import msgspec
 
 from respkv.admin.busiest import busiest
+from respkv.admin.client_name import MONITORING_COMMANDS
 from respkv.admin.overview import NodeStatus, Watcher, node_order
 from respkv.admin.summary import NodeSummary, summarize
 from respkv.reporting.histogram import REQUEST_KINDS, percentiles
-from respkv.text.printable import printable
+from respkv.text.printable import printable, printable_word
 
 SLOWLOG_ENTRIES: Final = 10
 CROSS_SHARD_COUNTERS: Final = ("commands", "rounds", "aborts", "lock_waits")
-# What a sample and `respkv cluster` send. A node cannot tell their calls from those of other clients, and with several
-# viewers, subtracting one's own is not enough.
-MONITORING_COMMANDS: Final = frozenset(
-    ("auth", "hello", "info", "cluster nodes", "cluster relay", "cluster verify", "slowlog get")
-)
 _SEARCH_FIELDS: Final = {
     "indexes": "number_of_indexes", "documents": "documents", "memory": "used_memory_indexes",
     "pending_keys": "pending_keys", "failures": "indexing_failures", "building": "indexing", "upkeep": "upkeep_pending",
@@ -31,7 +28,8 @@ _SEARCH_FIELDS: Final = {
 _COLD_READ_FIELDS: Final = {
     "count": "cold_reads", "blocking": "cold_reads_blocking", "us": "cold_read_usec", "p99_us": "cold_read_p99_usec",
 }  # fmt: skip
-_WORD_MAX: Final = 100
+# The slow log's own remarks, which stand in place of the last argument.
+_REMARK: Final = re.compile(rb"\.\.\. \((\d+ more arguments|a transaction as a whole)\)")
 
 
 def sample_cluster(watcher: Watcher) -> dict[str, Any]:
@@ -54,6 +52,7 @@ def sample_cluster(watcher: Watcher) -> dict[str, Any]:
         "latency": _latency(nodes),
         "busiest": busiest(nodes),
         "omissions": _omissions(nodes),
+        "is_paused": any(node.paused_actions for node in nodes),
         "nodes": [_node(*each) for each in zip(nodes, summary.nodes, strict=True)],
         "slow": sorted(slow, key=lambda entry: -entry["time"])[:SLOWLOG_ENTRIES],
     }
@@ -80,6 +79,7 @@ def _node(node: NodeStatus, summary: NodeSummary) -> dict[str, Any]:
         "uptime": "uptime_in_seconds", "metrics_port": "metrics_port",
     }  # fmt: skip
     by_command = _by_command(info)
+    # All such calls are left out, because with several viewers, subtracting one's own is not enough.
     monitoring = sum(
         each["calls"] + each["rejected"] for name, each in by_command.items() if name in MONITORING_COMMANDS
     )
@@ -150,6 +150,9 @@ def _by_command(info: dict[str, str]) -> dict[str, dict[str, float]]:
 
 def _slow(node: NodeStatus, entry: Any) -> dict[str, Any]:
     _, at, took_us, words, address, name, *_ = entry
-    command = " ".join(printable(word[:_WORD_MAX]) for word in words)
+    *first, last = words
+    command = " ".join(
+        [*map(printable_word, first), last.decode() if _REMARK.fullmatch(last) else printable_word(last)]
+    )
     client = {"client": printable(address), "client_name": printable(name)}
     return {"node": node.node, "time": at, "us": took_us, "command": command} | client

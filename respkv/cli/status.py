@@ -126,7 +126,7 @@ def _shards_table(summary: Summary) -> Table:
 
     columns = ("shard", "node", "role", "term", "commit", "applied", "lag", "keys", "size")
     table = Table(*columns, title="Shards", title_justify="left")
-    absent = {node.node: "unreachable" for node in summary.nodes if node.state in ("down", "unreachable")}
+    absent = {node.node: node.state for node in summary.nodes if node.state in ("down", "unreachable")}
     absent |= dict.fromkeys(summary.down_since, "down")
     for shard in summary.shards:
         number, non_voters = str(shard.shard), shard.non_voters or ()

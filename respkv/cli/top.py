@@ -187,7 +187,7 @@ def _notices(now: dict[str, Any]) -> list[Text]:
     if backup := now["backup"]:
         lines.append(cell(f"backup: {backup['description']}", "dim"))
     if change := now["change"]:
-        lines.append(cell(f"running `{change['title']}`: {change['progress']}", "cyan"))
+        lines.append(cell(message(f"running `{change['title']}`: {change['progress']}"), "cyan"))
     for node in now["nodes"]:
         if problem := node["error"] or node["not_ready"]:
             lines.append(cell(message(f"{node['node']}: {problem}"), "red"))

@@ -41,8 +41,12 @@ def missing_lua_warning(nodes: Sequence[str]) -> str:
 
 
 class Ended(Exception):
-    """The server has aborted a script. `reply` is the error for its client."""
+    """The server has aborted a script. `reply` is the error for its client.
 
-    def __init__(self, reply: RespError) -> None:
+    `timing` is for the slow log: the client's command that has ended, and the seconds for which it has run.
+    """
+
+    def __init__(self, reply: RespError, timing: tuple[list[bytes], float] | None = None) -> None:
         super().__init__(reply.text)
         self.reply = reply
+        self.timing = timing

@@ -12,7 +12,7 @@ from respkv.server.events import peer_messages
 from respkv.server.events.pubsub import UPDATE
 from respkv.server.limits.data_limit import DataExceedsLimit
 from respkv.server.limits.victim_quotas import VictimScores
-from respkv.server.metrics.forwarded_times import CommandTimed
+from respkv.server.metrics.forwarded_times import CommandTimed, ScriptRuns
 from respkv.server.metrics.timekeeper import Timing
 from tests.fuzz.source import some_bytes
 
@@ -51,6 +51,7 @@ def server_message(rng: Random, requests: list[int]) -> Sequence[Any]:
             [148, 0, [0, 0, "noeviction"], rng.randrange(9), [[9, 1], [9, 1], 5, rng.choice((None, -1))]],
             DataExceedsLimit(0, rng.random() < 0.5).wire(),
             CommandTimed(0, rng.choice(requests or [1]), rng.randrange(2), rng.random() < 0.2, timing).wire(),
+            ScriptRuns(0, rng.choice(requests or [1]), rng.randrange(2), rng.random() * 9).wire(),
             [peer_messages.PAUSE, 0, 1, rng.randrange(2), bool(rng.randrange(2))],
         )
     )

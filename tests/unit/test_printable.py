@@ -8,7 +8,8 @@ from respkv import Server
 from respkv.admin import overview
 from respkv.admin.overview import NodeStatus
 from respkv.cli import main, status
-from respkv.text.printable import printable
+from respkv.text.printable import printable, printable_word
+from respkv.text.quoting import split_words
 
 TEXT = "a\x1b[2J:100:[/b][red]\x9b\r\u202e"
 SHOWN = r"a\x1b[2J:100:[/b][red]\x9b\r\u202e"
@@ -19,7 +20,7 @@ def test_only_control_characters_and_invalid_bytes_are_escaped() -> None:
     assert printable("größe 日本 \\".encode() + b"\xff\n") == r"größe 日本 \\xff\n"
 
 
-@pytest.mark.parametrize(("command", "count"), [("status", 4), ("top --once --every 0", 7)])
+@pytest.mark.parametrize(("command", "count"), [("status", 4), ("top --once --every 0", 6)])
 def test_tables_show_text_literally(
     command: str, count: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -43,3 +44,22 @@ def test_compare_shows_keys_literally(capsys: pytest.CaptureFixture[str]) -> Non
 def test_errors_show_text_literally(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", "a\x1b[2J"]) == 2
     assert r"a\x1b[2J" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("word", "shown"),
+    [
+        (b"cart:7", "cart:7"),
+        ("café".encode(), "café"),
+        (b"", '""'),
+        (b"a  b", '"a  b"'),
+        (b'"a"', r'"\"a\""'),
+        (b"`a`", '"`a`"'),
+        (rb"\xff", r'"\\xff"'),
+        (b"\xff\n", r'"\xff\n"'),
+        ("é\u00a0\u200b".encode(), r'"é\xc2\xa0\xe2\x80\x8b"'),
+    ],
+)
+def test_a_word_is_quoted_if_it_could_be_taken_for_another(word: bytes, shown: str) -> None:
+    assert printable_word(word) == shown
+    assert split_words(shown.encode()) == [word]

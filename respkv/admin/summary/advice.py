@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from typing import Final
 
+from respkv.admin.busiest import script_client
 from respkv.admin.overview import NodeStatus, node_order
 from respkv.admin.summary.document import BackupSummary, NodeSummary, ShardSummary
 from respkv.control.status import ClusterStatus
@@ -13,6 +15,7 @@ from respkv.text.printable import printable
 
 PREPARED_WARNING_MS: Final = 5000  # longer than an election in shard 0
 CLUSTER_CLIENT_WARNING_S: Final = 3600  # a running cluster client seldom asks for the slot map
+CONNECTING_S: Final = 10
 BACKUP_WARNING_S: Final = 60  # as in conf/alerts.yml
 CERTIFICATE_WARNING_S: Final = 14 * 86400  # as in conf/alerts.yml
 CERTIFICATE_WARNING_SHARE: Final = 1 / 6  # of the lifetime; automatic renewal usually happens when a third is left
@@ -79,11 +82,25 @@ def long_scripts(nodes: Sequence[NodeStatus]) -> list[str]:
     return [
         f"shard {shard} accepts no writes, because a {kind} has run on {node.node} for"
         f" {duration(int(values['script_ms']) // 1000)}: wait, or end it with `respkv shell {kind.upper()} KILL`,"
-        " which discards its writes"
+        " which discards its writes" + (f"; its client is {client}" if (client := script_client(nodes, shard)) else "")
         for node in nodes
         for shard, values in node.shards.items()
         if (kind := values.get("long_script"))
     ]
+
+
+def pauses(nodes: Sequence[NodeStatus]) -> list[str]:
+    unpause = "or end it with `respkv shell CLIENT UNPAUSE`, which on a cluster port affects only that node"
+    warnings = []
+    for actions, held, remedy in (
+        ("all", "all commands", "since it also holds CLIENT UNPAUSE"),
+        ("write", "writes", unpause),
+    ):
+        if paused := [node for node in nodes if node.paused_actions == actions]:
+            names = ", ".join(sorted((node.node for node in paused), key=node_order))
+            left_s = math.ceil(max(int(node.info["paused_timeout_milliseconds"]) for node in paused) / 1000)
+            warnings.append(f"CLIENT PAUSE holds {held} on {names} for another {duration(left_s)}: wait, {remedy}")
+    return warnings
 
 
 def time_ahead(shards: Sequence[ShardSummary]) -> list[str]:
@@ -210,13 +227,19 @@ def links_to(name: str, views: Sequence[ClusterStatus]) -> dict[str, bool]:
 
 def isolated_nodes(nodes: Sequence[NodeStatus], views: Sequence[ClusterStatus]) -> list[str]:
     """Warns about each member that responds, although none of the others is connected to it."""
-    links = {node.node: links_to(node.node, views) for node in nodes if not node.error}
+    links = {node.node: links_to(node.node, views) for node in nodes if not node.error and not _is_connecting(node)}
     return [
         f"{name} responds, but has no link to {', '.join(found)}: check its peer port, secret and release, and look for"
         " peer_refused and peer_link_broken in the logs"
         for name, found in links.items()
         if found and not any(found.values())
     ]
+
+
+def _is_connecting(node: NodeStatus) -> bool:
+    """Whether a node has only just started, so that it is no fault if its ports or links are not open yet."""
+    is_new = int(node.info.get("uptime_in_seconds", CONNECTING_S)) < CONNECTING_S
+    return node.not_ready == "starting" or (is_new and bool(node.not_ready))
 
 
 def moved_nodes(views: Sequence[ClusterStatus]) -> list[str]:
@@ -240,7 +263,7 @@ def unreachable_nodes(nodes: Sequence[NodeStatus], described: Sequence[NodeSumma
     return unreachable + [
         f"the report of {node.node} was relayed ({node.direct_error}): {_relay_remedy(node.direct_error)}"
         for node in nodes
-        if node.direct_error
+        if node.direct_error and not _is_connecting(node)
     ]
 
 

@@ -141,8 +141,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         healthy: every node in `nodes` is up, not degraded, below `maxclients` and connected to the cluster, every shard
-            has a leader, no key is lost, no long script blocks writes, and no replica is catching up, or is known to
-            differ or to be corrupt.
+            has a leader, no key is lost, no long script blocks writes, no node has paused all commands, and no replica
+            is catching up, or is known to differ or to be corrupt.
         cluster: None if no respkv node responded.
         backup: None if no node that responded has a report from an archiver.
         sentinel_master: the node that most Sentinel ports name; None if none names one.

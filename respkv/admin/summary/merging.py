@@ -87,11 +87,21 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
     backup = _backup(nodes)
     lagging = advice.catching_up(shards)
     scripts = advice.long_scripts(nodes)
-    warnings = wrong_data + outages + scripts + shortages + lagging + advice.impaired_search(nodes) + links
+    warnings = (
+        wrong_data
+        + outages
+        + scripts
+        + advice.pauses(nodes)
+        + shortages
+        + lagging
+        + advice.impaired_search(nodes)
+        + links
+    )
     warnings += advice.outdated_backup(backup) + advice.expiring_certificates(nodes) + advice.rejected_tls_files(nodes)
     notes, round_trips = advice.gathering(nodes, shards, leaders.get(0))
     warnings += advice.unsynced_writes(nodes) + settings + idle + zones + round_trips + advice.time_ahead(shards)
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
+    serves = serves and all(node.paused_actions != "all" for node in nodes)
     return Summary(
         healthy=serves and not full and not wrong_data and not isolated and not lagging and not scripts,
         cluster=_cluster(nodes, newest),
@@ -176,7 +186,7 @@ def _node(node: NodeStatus, newest: ClusterStatus | None, views: Sequence[Cluste
 
 def _state(node: NodeStatus, views: Sequence[ClusterStatus]) -> NodeState:
     if node.error:
-        is_linked = any(advice.links_to(node.node, views).values())
+        is_linked = not node.is_down and any(advice.links_to(node.node, views).values())
         return "refuses" if node.refuses else "unreachable" if is_linked else "down"
     return "not ready" if node.not_ready else "degraded" if node.degraded else "up"
 

@@ -4,6 +4,8 @@ A connection whose next command is paused stops executing. The command stays que
 after it, when the pause ends. Invalid commands get their error immediately. During a pause this node does not propose
 the removal of expired keys.
 
+A login and the tools' monitoring commands are never paused, so that `respkv status` can tell a pause from a failure.
+
 A pause requested on `port`, where the cluster acts as one Redis server, applies to this node and all connected peers.
 On `cluster-port` it applies only to this node, as in Redis Cluster.
 """
@@ -13,15 +15,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from respkv.admin.client_name import CLIENT_NAME, MONITORING_COMMANDS
 from respkv.commands.core.table import Spec
 from respkv.peers.service import Service
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.events.peer_messages import PauseRequest, PeerMessages, Response
+from respkv.server.session.session import Session
 from respkv.system.clock import Clock
 
 _PEER_TIMEOUT_S: Final = 5.0  # generous, because the client relies on every node being paused
 _MAY_REPLICATE: Final = frozenset(("publish", "spublish", "pfcount"))  # not writes, but Redis may replicate them
+_LOGINS: Final = frozenset(("auth", "hello", "reset"))  # RESET drops the login by a node's certificate
+
+
+def is_never_paused(session: Session, spec: Spec) -> bool:
+    is_monitoring = session.name == CLIENT_NAME.encode() and spec.name.replace("|", " ") in MONITORING_COMMANDS
+    return is_monitoring or spec.name in _LOGINS or not session.authenticated
 
 
 class Pause(Service):
@@ -69,6 +79,12 @@ class Pause(Service):
         held, self.held = self.held, {}
         for connection in held:
             connection.resume(HELD)
+
+    def info_fields(self) -> dict[str, object]:
+        """Returns the fields of `INFO clients`, with Valkey's names."""
+        left_ms = max(0, round((self._ends_at - self._now()) * 1000)) if self.active else 0
+        actions = "all" if self.everything else "write" if self.active else "none"
+        return {"paused_actions": actions, "paused_timeout_milliseconds": left_ms}
 
     def holds(self, spec: Spec) -> bool:
         """Returns whether the current pause applies to this command."""

@@ -13,10 +13,9 @@ from bisect import bisect_right
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
-from heapq import nlargest
 from itertools import accumulate, compress, count, product
 from operator import itemgetter
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 from urllib.parse import quote
 from zlib import crc32
 
@@ -24,12 +23,14 @@ from respkv.acl.user import User
 from respkv.admin.client_name import CLIENT_NAME
 from respkv.commands.core.table import Spec, all_specs, resolve, spec_keys
 from respkv.replies.reply import RespError
+from respkv.reporting.ranking import ranked
 from respkv.server.auth.renaming import Renamed, original
 from respkv.server.clients.connection import Connection
 from respkv.server.metrics.stats import Stats
 from respkv.server.session.session import Session
 from respkv.shard.overload.costs import CHEAP_S
 from respkv.system.clock import Clock
+from respkv.text.printable import WORD_BYTES_MAX
 
 PERIOD_S: Final = 5.0
 """A report covers the current period and the previous one."""
@@ -38,7 +39,8 @@ ROWS_SHOWN: Final = 20
 SAMPLES_PER_TICK: Final = 20
 STRIDE_MIN: Final = 16
 KEYS_PER_COMMAND_MAX: Final = 8
-NAME_BYTES_MAX: Final = 128
+LONG_SCRIPT_S: Final = 0.1
+"""From this running time on, a script counts for its client while it runs."""
 # A row is shown once it reaches either limit. Otherwise chance would make some of a million equal keys look busy.
 _SAMPLES_MIN: Final = 3
 _SLOW_SHARE_MIN: Final = 0.001
@@ -53,7 +55,7 @@ _Row = TypeVar("_Row", bound=Hashable)
 
 def shortened(name: bytes) -> bytes:
     """Cuts a long name. The checksum keeps it apart from others with the same beginning."""
-    return name if len(name) <= NAME_BYTES_MAX else b"%b... (%08x)" % (name[:NAME_BYTES_MAX], crc32(name))
+    return name if len(name) <= WORD_BYTES_MAX else b"%b... (%08x)" % (name[:WORD_BYTES_MAX], crc32(name))
 
 
 def keys_of(spec: Spec, args: Sequence[bytes]) -> Sequence[bytes]:
@@ -101,6 +103,14 @@ class _Load:
         return self.commands * CHEAP_S + self.slow_s
 
 
+class _LongScript(NamedTuple):
+    """A client's script that was last reported to be running at the time `reported_at`."""
+
+    shard: int
+    counted_s: float
+    reported_at: float
+
+
 class _Table(Generic[_Row]):
     """The load by row. Beyond `ROWS_MAX` rows in a period, it forgets the half with the least load."""
 
@@ -134,7 +144,7 @@ class _Table(Generic[_Row]):
 
 
 def _largest(limit: int, rows: Iterable[tuple[_Row, _Load]]) -> list[tuple[_Row, _Load]]:
-    return nlargest(limit, rows, key=lambda item: item[1].cost_s)
+    return ranked(rows, lambda item: item[1].cost_s, lambda item: item[1].commands)[:limit]
 
 
 @cache
@@ -145,7 +155,7 @@ def _value_reads() -> list[Spec]:
 
 
 def _may_read(user: User, database: int, key: bytes) -> bool:
-    if len(key) > NAME_BYTES_MAX:  # a pattern cannot be matched against a shortened name
+    if len(key) > WORD_BYTES_MAX:  # a pattern cannot be matched against a shortened name
         return any(user.reads_every_key(spec, [b"", key], database) for spec in _value_reads())
     return any(user.check(spec, [b"", key], database) is None for spec in _value_reads())
 
@@ -182,6 +192,7 @@ class Busiest:
         self._clients = _Table[tuple[bytes, bytes, str]]()  # by name, user and host, which outlast a connection
         self._users = _Table[bytes]()
         self._keys = _Table[Key]()
+        self._long_scripts: dict[Session, _LongScript] = {}
         self._window_began_at = self._period_began_at = clock.now()
 
     def tick(self) -> None:
@@ -193,6 +204,9 @@ class Busiest:
             self._window_began_at, self._period_began_at = self._period_began_at, now
             for table in (self._clients, self._users, self._keys):
                 table.end_period()
+            # No report tells of the end of a script whose leader has failed.
+            scripts = self._long_scripts.items()
+            self._long_scripts = {session: each for session, each in scripts if each.reported_at >= now - PERIOD_S}
 
     def sample(
         self,
@@ -251,9 +265,19 @@ class Busiest:
     def add_time(self, session: Session | None, keys: Sequence[Key], seconds: float) -> None:
         """Records the time of a slow command, which its `keys` share. `session` is None if the client is unknown."""
         if session is not None:
-            self._add_client(session, 0, seconds)
+            self._add_client(session, 0, self._uncounted(session, seconds) if seconds >= LONG_SCRIPT_S else seconds)
         for key in keys:
             self._keys.add(key, 0, seconds / len(keys))
+
+    def script_runs(self, session: Session, shard: int, seconds: float) -> None:
+        """Records that a client's script has been running on `shard` for `seconds`."""
+        self._add_client(session, 0, self._uncounted(session, seconds))
+        self._long_scripts[session] = _LongScript(shard, seconds, self._now())
+
+    def _uncounted(self, session: Session, seconds: float) -> float:
+        """Forgets the client's long script, and returns the part of `seconds` that has not been counted for it."""
+        script = self._long_scripts.pop(session, None)
+        return seconds if script is None else max(0.0, seconds - script.counted_s)
 
     def info_fields(self, reader: User | None) -> dict[str, object]:
         """Returns the INFO section, with only the keys, clients and users that `reader` may see."""
@@ -262,11 +286,12 @@ class Busiest:
         shown = [(key, rates) for key, rates in keys if reader is not None and _may_read(reader, *key)]
         fields: dict[str, object] = {"busiest_window_ms": round(window_s * 1000), "hidden_keys": len(keys) - len(shown)}
         clients, users = self._clients.busiest(window_s), self._users.busiest(window_s)
-        client_count = len(clients)
+        client_count, scripts = len(clients), list(self._long_scripts.items())
         if not may_list_clients(reader):
             own = None if reader is None else shortened(reader.name)
             clients = [(client, rates) for client, rates in clients if client[1] == own]
             users = [(user, rates) for user, rates in users if user == own]
+            scripts = [(session, each) for session, each in scripts if shortened(session.user.name) == own]
         fields["hidden_clients"] = client_count - len(clients)
         for rank, ((name, user, host), rates) in enumerate(clients):
             fields[f"busy_client{rank}"] = f"name={_quoted(name)},user={_quoted(user)},host={_quoted(host)},{rates}"
@@ -274,6 +299,9 @@ class Busiest:
             fields[f"busy_user{rank}"] = f"user={_quoted(user)},{rates}"
         for rank, ((database, key), rates) in enumerate(shown):
             fields[f"busy_key{rank}"] = f"db={database},key={_quoted(key)},{rates}"
+        for session, script in scripts:
+            name, user = _quoted(shortened(session.name)), _quoted(shortened(session.user.name))
+            fields[f"script_client{script.shard}"] = f"name={name},user={user},addr={_quoted(session.address)}"
         return fields
 
 

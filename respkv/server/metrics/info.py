@@ -86,6 +86,7 @@ def clients(sources: MetricSources) -> Fields:
         "blocked_clients": len(sources.clients.activity.blocked) + sources.acks.waiting + len(sources.pause.held),
         "tracking_clients": len(sources.tracking.trackers),
         "clients_in_timeout_table": 0,
+        **sources.pause.info_fields(),
     }
 
 

@@ -13,6 +13,7 @@ import structlog
 
 from respkv.commands.core.table import find
 from respkv.server.clients.connection import Connection
+from respkv.server.metrics.busiest import shortened
 from respkv.shard.overload.line import OVERLOAD_DELAY_S, LineStats
 from respkv.system.clock import Clock
 
@@ -25,7 +26,6 @@ WINDOW_S: Final = 2.0
 LOG_INTERVAL_S: Final = 30.0
 NAMES_MAX: Final = 1000
 _NAMES_SHOWN: Final = 5
-_NAME_BYTES_MAX: Final = 64
 _OTHER: Final = b"other"
 
 
@@ -87,7 +87,7 @@ class OverloadMonitor:
             return f"node:{sender}".encode() if isinstance(sender, str) and sender in self._peers else _OTHER
         session = sender.session
         host = session.address.rpartition(":")[0].encode(errors="replace")
-        return session.name[:_NAME_BYTES_MAX] or b"%b@%b" % (session.user.name[:_NAME_BYTES_MAX], host)
+        return shortened(session.name) or b"%b@%b" % (shortened(session.user.name), host)
 
     def _end_window(self, now: float) -> None:
         self._busiest_commands = self._commands.take(now - self._began_at)

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 from respkv.commands.core.table import Spec
 from respkv.server.events.monitor import redacted
 from respkv.system.clock import Clock
+from respkv.text.printable import WORD_BYTES_MAX
 
 ARGUMENTS_MAX: Final = 32
-ARGUMENT_BYTES_MAX: Final = 128
 _COMPLETED_MAX: Final = 128  # how many of the newest entries `complete` searches
 
 
@@ -86,5 +86,5 @@ def trimmed(args: Sequence[bytes]) -> list[bytes]:
 
 
 def _trimmed(arg: bytes) -> bytes:
-    more = len(arg) - ARGUMENT_BYTES_MAX
-    return arg if more <= 0 else b"%b... (%d more bytes)" % (arg[:ARGUMENT_BYTES_MAX], more)
+    more = len(arg) - WORD_BYTES_MAX
+    return arg if more <= 0 else b"%b... (%d more bytes)" % (arg[:WORD_BYTES_MAX], more)

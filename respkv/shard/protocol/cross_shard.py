@@ -59,6 +59,11 @@ def unavailable_cause(error: RespError) -> str | None:
     return cause if text == SHARD_UNAVAILABLE else None
 
 
+def is_resubmitted(error: RespError) -> bool:
+    """Whether the client's node submits a command again that has got `error`."""
+    return asks_for_coordinator(error) or unavailable_cause(error) is not None
+
+
 class Intent(msgspec.Struct, array_like=True, gc=False):
     """What a shard stores when it prepares a round, and applies if that round commits.
 

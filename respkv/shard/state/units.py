@@ -12,11 +12,18 @@ from typing import TypeVar
 from respkv.keyspace.changes import ample_bytes
 from respkv.keyspace.db import Db
 from respkv.scripting import Ended
+from respkv.shard.protocol.cross_shard import is_resubmitted
 from respkv.shard.protocol.transaction import Transaction, aborted_at, exec_args
 from respkv.shard.state.script_calls import ScriptAborted
 from respkv.system.clock import Clock
 
 T = TypeVar("T")
+
+
+def _unit_at(transaction: Transaction, first: int, size: int) -> list[bytes]:
+    """Returns the unit of `size` commands from the index `first` on, as one command."""
+    own = transaction.commands[first : first + size]
+    return own[0] if size == 1 else exec_args([], own)
 
 
 class UnitRunner:
@@ -80,12 +87,14 @@ class UnitRunner:
             try:
                 results += execute(unit)
             except ScriptAborted as aborted:
-                raise Ended(aborted_at(index, aborted.reply)) from None
+                timing = _unit_at(transaction, len(results), size), self._worked_until() - began_at
+                raise Ended(
+                    aborted_at(index, aborted.reply), None if is_resubmitted(aborted.reply) else timing
+                ) from None
             end_unit(len(results))
             self._serve_blocked()
             if (took_s := self._worked_until() - began_at) >= self._slow_s():
-                own = transaction.commands[len(results) - size : len(results)]
-                self._on_slow(own[0] if size == 1 else exec_args([], own), took_s)
+                self._on_slow(_unit_at(transaction, len(results) - size, size), took_s)
         return results
 
     def _serve_blocked(self) -> None:

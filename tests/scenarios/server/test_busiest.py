@@ -125,7 +125,7 @@ def test_a_user_sees_only_the_keys_that_it_may_read() -> None:
         for key in ("app:1", "other", long):
             sim.connect("a").pipeline(*[f"GET {key}"] * 300)
         sim.connect("a").pipeline("SELECT 1", *["GET second"] * 500, "SELECT 0")
-        seen = {user: sorted(key[:6] for _, key in keys(sim, user)) for user in users}
+        seen = {user: sorted(key.lstrip('"')[:6] for _, key in keys(sim, user)) for user in users}
         assert seen == {
             "info": [], "writer": [], "app": ["app:1"], "hashes": ["app:1", "app:xx", "other", "second"],
             "first": ["app:1", "app:xx", "other"], "short": [],
@@ -154,7 +154,7 @@ def test_names_of_any_bytes_are_shown_safely() -> None:
     with Sim(nodes=1, rename_command=("STRLEN SIZE",)) as sim:
         log_in(sim, "a", name="a=b,c%41").pipeline(*[[b"SIZE", b"\xff\x1b[2J\r\nx:=,\xc3\xa9"]] * 200)
         found = report(sim)
-        assert (found["clients"][0]["name"], found["keys"][0]["key"]) == ("a=b,c%41", r"\xff\x1b[2J\r\nx:=,é")
+        assert (found["clients"][0]["name"], found["keys"][0]["key"]) == ("a=b,c%41", r'"\xff\x1b[2J\r\nx:=,é"')
 
 
 def test_a_table_keeps_its_busiest_rows_within_a_limit() -> None:
@@ -222,3 +222,22 @@ def test_unconfirmed_reads_that_a_write_withdraws_are_counted_once() -> None:
         assert [user.commands - counts[0], counts] == [5, sorted(counts)]
         own: Any = wire("CLIENT INFO")
         assert b"tot-cmds=5" in own.split()
+
+
+def test_a_hot_key_is_near_the_top_beside_many_keys_of_slow_commands() -> None:
+    with Sim() as sim:
+        costs.charge(sim.world, lambda _, args: 0.02 * (args[0] == b"LTRIM"))
+        wire = sim.connect("a")
+        wire.pipeline(*(f"LTRIM slow:{number} 0 1" for number in range(2 * tables.ROWS_SHOWN)))
+        wire.pipeline(*["GET hot"] * 259)
+        assert keys(sim)[1] == (0, "hot")
+
+
+def test_keys_that_differ_only_in_spaces_or_behind_the_cut_have_different_rows() -> None:
+    with Sim(nodes=1) as sim:
+        for key in (b"a b", b"a  b", b"", b"k" * 129, b"k" * 130):
+            sim.connect("a").pipeline(*[[b"GET", key]] * 200)
+            sim.run(0.2)
+        shown = sorted(key for _, key in keys(sim))
+        assert shown[:3] == ['""', '"a  b"', '"a b"']
+        assert [key[:-10] for key in set(shown[3:])] == [f'"{"k" * 128}"... '] * 2

@@ -94,3 +94,8 @@ def test_the_leader_logs_the_command_of_a_node_that_it_cannot_tell(sim: Sim, mon
     monkeypatch.setattr(sim["a"].server.peers, "knows", lambda _node, kind: kind is not CommandTimed)
     run(sim, "c", 0.14, "LTRIM #0 0 1")
     assert logged(sim) == [("a", b"LTRIM", b"node c")]
+
+
+def test_a_script_that_is_submitted_again_for_an_undeclared_key_is_logged_once(sim: Sim) -> None:
+    run(sim, "c", 0.14, "EVAL redis.call('LTRIM',KEYS[1],0,1);redis.call('INCR','#1') 1 #0")
+    assert logged(sim) == [("c", b"EVAL", b"billing")]

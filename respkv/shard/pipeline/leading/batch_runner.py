@@ -26,6 +26,7 @@ from respkv.shard.pipeline.callers import Sink
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.leading.execution import Execution
 from respkv.shard.pipeline.leading.logged_replies import oversized_pops
+from respkv.shard.protocol.cross_shard import is_resubmitted
 from respkv.shard.protocol.operations import REFUSED_OP
 from respkv.shard.protocol.runs import Ops, Run
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption, Result, ScriptFlush
@@ -126,6 +127,7 @@ class BatchRunner:
             self._on_corruption(batches, hit)
             return None
         except CommandAborted as ended:
+            self._report_aborted(machine, sinks, ended)
             self._refuse(batches, {} if ended.reply is RUN_AGAIN else {ended.position: ended.reply})
             return None
         finally:
@@ -171,6 +173,13 @@ class BatchRunner:
                 self._hooks.on_slow(caller.origin_of(token), args, seconds)
         for flush in result.script_flushes:
             self._report_flush(batches, flush)
+
+    def _report_aborted(self, machine: Machine, sinks: list[Sink], ended: CommandAborted) -> None:
+        """Tells the server of a slow command that was aborted, unless it runs again and is timed then."""
+        if ended.timing is not None and ended.reply is not RUN_AGAIN and not is_resubmitted(ended.reply):
+            (args, seconds), (caller, token) = ended.timing, sinks[ended.position]
+            if seconds >= machine.settings.slow_s:
+                self._hooks.on_slow(caller.origin_of(token), args, seconds)
 
     def _report_flush(self, batches: list[ClientBatch], flush: ScriptFlush) -> None:
         batch, (caller, token) = [(batch, sink) for batch in batches for sink in batch.sinks][flush.position]

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum, auto
+from itertools import chain, islice
 from typing import Final
 
 from respkv.commands.core.table import Growth
@@ -20,6 +21,7 @@ from respkv.raft.group import Group
 from respkv.shard.pipeline.batching.admission import Restriction
 from respkv.shard.pipeline.batching.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.batching.inflight import InFlightBatches
+from respkv.shard.pipeline.callers import Sink
 from respkv.shard.pipeline.leading.ahead import EntriesInFlight
 from respkv.shard.pipeline.leading.cold_batches import ColdBatches
 from respkv.shard.pipeline.reading.reads import LONG_WAIT_S
@@ -112,6 +114,10 @@ class Execution:
     def _machine(self) -> Machine:
         assert self._local.writer is not None
         return self._local.writer
+
+    def sink_at(self, position: int) -> Sink | None:
+        """Returns the sink of the suspended execution's command at `position`, if it has one."""
+        return next(islice(chain.from_iterable(batch.sinks for batch in self.batches), position, None), None)
 
     # -- transitions
 
