@@ -7,11 +7,13 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
 from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from http.client import HTTPConnection, HTTPResponse
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -25,12 +27,14 @@ from respkv.admin.sample import sample_cluster
 from respkv.cli.top import _command_deltas
 from tests.scenarios.server.archiver import report
 from tests.support.browser import PROXY_HOST, Browser, running_browser
+from tests.support.certificates import Authority
 from tests.support.cluster import ROOT, START_S, NodeProcess, TestCluster, free_ports, wait_until
 from tests.support.running import embedded_server, stable_cluster
 
 pytestmark = pytest.mark.campaign
 
 HOSTILE = "<img src=x onerror=\"document.title='run'\">"
+QUOTED = json.dumps(HOSTILE)
 
 
 class Site:
@@ -86,7 +90,7 @@ def test_the_overview_describes_the_cluster(site: Site, client: redis.Redis) -> 
     assert (node["node"], node["error"], shard["leader"]) == ("n1", "", "n1")
     assert node["by_command"]["set"]["calls"] >= 1
     slow = [entry["command"] for entry in seen["slow"]]
-    assert f"SET {HOSTILE} 1" in slow
+    assert f"SET {QUOTED} 1" in slow
     assert not any(each.startswith("INFO everything") for each in slow)  # the dashboard's own command
 
 
@@ -151,51 +155,38 @@ def test_a_browser_behind_a_plain_proxy_on_the_nodes_machine_asks_for_no_passwor
     with embedded_server(metrics_port=port, requirepass="secret"):
         browser.open(f"http://{PROXY_HOST}:{port}/")
         browser.wait_for("#state", "a login needs https:// or localhost")
-        assert not browser.login_boxes
+        assert (browser.text("#login"), browser.login_boxes) == ("", [])
 
 
-def test_the_login_box_waits_and_stays_closed_when_cancelled(browser: Browser) -> None:
-    def pass_a_minute() -> None:
-        browser.evaluate("timeouts.splice(0).forEach(each => each.abort()); new Promise(r => setTimeout(r, 1200))")
+def log_in(browser: Browser, user: str, password: str) -> None:
+    browser.wait_for("#login", "Log in")
+    browser.type("#user", user)
+    browser.type("#password", password)
+    browser.press_enter()
 
-    def wait_for_box(count: int) -> None:
-        wait_until(lambda: browser.text("#state") and len(browser.login_boxes) == count, "the browser asks for a login")
 
-    controlled = (
-        "var timeouts = []; AbortSignal.timeout = () => (timeouts.unshift(new AbortController()), timeouts[0].signal)"
-    )
-    browser.call("Page.enable")
-    script = browser.call("Page.addScriptToEvaluateOnNewDocument", source=controlled)
-    with opened(browser, requirepass="secret"):
-        wait_for_box(1)
-        browser.call("Page.removeScriptToEvaluateOnNewDocument", **script)
-        pass_a_minute()
-        assert (browser.text("#state"), len(browser.login_boxes)) == ("waiting for a login", 1)
-        browser.answer_login()
+def test_a_login_over_https_says_why_it_has_failed(browser: Browser, tmp_path: Path) -> None:
+    port, files = free_ports(1), Authority(tmp_path).node_options("node", PROXY_HOST, "127.0.0.1")
+    tls = {name.lower(): file for name, file in files.items()} | {"tls_port": free_ports(1), "tls_auth_clients": "no"}
+    browser.call("Security.setIgnoreCertificateErrors", ignore=True)
+    with embedded_server(metrics_port=port, requirepass="sécret:1", **tls) as server, server.client() as client:
+        client.execute_command("ACL SETUSER stranger on >s +get")
+        browser.open(f"https://{PROXY_HOST}:{port}/")
         browser.wait_for("#state", "not logged in")
-        pass_a_minute()
-        assert (browser.text("#login"), len(browser.login_boxes)) == ("Log in", 1)
-        browser.evaluate("document.getElementById('login').click()")
-        wait_for_box(2)
-        pass_a_minute()
-        browser.answer_login("default", "secret")
+        assert browser.text("#login-error") == ""
+        log_in(browser, "default", "wrong")
+        browser.wait_for("#login-error", "invalid username-password pair")
+        log_in(browser, "stranger", "s")
+        browser.wait_for("#login-error", "has no permissions to run the 'info' command")
+        assert [entry["count"] for entry in client.acl_log() if entry["reason"] == "auth"] == [1]
+        log_in(browser, "", "sécret:1")
         browser.wait_for("#state", ", healthy")
         wait_for_refresh(browser)
-        assert (browser.text("#login"), len(browser.login_boxes)) == ("", 2)
-
-
-@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
-def test_a_browser_warns_of_an_endless_script(browser: Browser, command: str) -> None:
-    with opened(browser, busy_reply_threshold=50) as client, ThreadPoolExecutor(1) as pool:
-        browser.wait_for("#state", ", healthy")
-        script = pool.submit(client.execute_command, command, "while true do end", 0)
-        try:
-            browser.wait_for("#notices", "SCRIPT KILL")
-            assert "not healthy" in browser.text("#state")
-        finally:
-            client.script_kill()
-        assert "killed" in str(script.exception())
-        browser.wait_for("#state", ", healthy")
+        assert (browser.text("#login"), browser.login_boxes) == ("", [])
+        assert browser.evaluate("[location.search, localStorage.length, sessionStorage.length]") == ["", 0, 0]
+        client.config_set("requirepass", "other")
+        browser.wait_for("#login-error", "invalid username-password pair")
+        assert browser.text("#state").startswith("not logged in; the data is ")
 
 
 def test_a_selected_slow_command_outlasts_refreshes(browser: Browser) -> None:
@@ -227,6 +218,9 @@ def test_a_phone_shows_names_and_states_without_scrolling_sideways(browser: Brow
         assert browser.text("#nodes tr + tr").startswith("n1 up ")
         for selector in ("#nodes td.good", "#slow td.wide", "#busiest-keys", "#state", "html"):
             assert browser.evaluate(f"document.querySelector({selector!r}).getBoundingClientRect().right") <= 360
+        edges = "[...row.children].map(cell => [cell.offsetLeft, cell.offsetWidth, getComputedStyle(cell).textAlign])"
+        headings, *rows = browser.evaluate(f"[...document.querySelectorAll('#slow tr')].map(row => {edges})")
+        assert rows == [headings] * len(rows)
 
 
 def test_a_browser_shows_the_number_of_keys_and_the_scale_of_a_chart(browser: Browser) -> None:
@@ -234,7 +228,7 @@ def test_a_browser_shows_the_number_of_keys_and_the_scale_of_a_chart(browser: Br
         client.set("a", "1")
         client.hset("in several records", mapping={f"field {i}": "v" * 100 for i in range(2000)})
         client.execute_command("ACL SETUSER stored")
-        browser.wait_for("#state", "1 node, 1 shard, 2 keys, healthy")
+        browser.wait_for("#state", "1 node, 1 shard, 2 keys in all databases, healthy")
         assert re.fullmatch(r"[\d.]+ [MG]B 0 \d+ s ago now", browser.text("#memory-chart .chart"))
 
 
@@ -242,17 +236,41 @@ def test_a_browser_shows_the_busiest_and_executes_no_user_content(browser: Brows
     def shows_load() -> bool:
         for _ in range(200):
             client.get(HOSTILE)
-        return HOSTILE in browser.text("#busiest-keys") and "<img/src=x> default@" in browser.text("#busiest-clients")
+        return QUOTED in browser.text("#busiest-keys") and "<img/src=x> default@" in browser.text("#busiest-clients")
 
     with opened(browser, slowlog_log_slower_than=0) as client:
         client.client_setname("<img/src=x>")
         wait_until(shows_load, "the page shows the key and the client")
         assert "default" in browser.text("#busiest-users")
-        browser.wait_for("#slow", f"GET {HOSTILE}")
+        browser.wait_for("#slow", f"GET {QUOTED}")
         assert browser.evaluate("[document.images.length, document.title]") == [0, "respkv"]
         assert browser.text("#charts").startswith("Read latency")
         assert browser.text("#cross-shard") == browser.text("#search") == ""
         assert browser.evaluate("document.getElementById('cold-reads').textContent.includes('of lookups')")
+
+
+def test_a_browser_tells_keys_apart_that_differ_in_spaces(browser: Browser) -> None:
+    def shown() -> set[str]:
+        with client.pipeline(transaction=False) as pipeline:
+            for key in ("a b", "a  b", "") * 100:
+                pipeline.get(key)
+            pipeline.execute()
+        return set(browser.evaluate("[...document.querySelectorAll('#busiest-keys .name')].map(td => td.innerText)"))
+
+    with opened(browser) as client:
+        wait_until(lambda: shown() == {'"a b"', '"a  b"', '""'}, "the page shows the three keys")
+
+
+@pytest.mark.parametrize(("mode", "held"), [("WRITE", "writes"), ("ALL", "all commands")])
+def test_a_browser_shows_a_pause(browser: Browser, mode: str, held: str) -> None:
+    with opened(browser) as client:
+        client.execute_command("CLIENT PAUSE 3600000", mode)
+        browser.wait_for("#notices", f"CLIENT PAUSE holds {held} on n1 for another ")
+        assert "clients paused" in browser.text("#state")
+        assert "healthy" not in browser.text("#state")
+        if mode == "WRITE":
+            port = client.connection_pool.connection_kwargs["port"]
+            assert f"respkv shell --url 127.0.0.1:{port} CLIENT UNPAUSE`" in browser.text("#notices")
 
 
 def test_a_browser_shows_the_age_and_the_problem_of_the_backup(browser: Browser) -> None:
@@ -320,8 +338,54 @@ def test_six_viewers_see_that_another_node_is_frozen(browser: Browser, watched: 
     wait_until(lambda: b"viewer4" in watched["n2"].call("ACL", "USERS"), "n2 knows the users")
     browser.open(url_of(watched))
     with frozen(watched["n3"]), ThreadPoolExecutor(6) as pool:
-        assert "up" not in list(pool.map(state_of_n3, ["", *(f"viewer{i}:v" for i in range(5))]))
-        browser.wait_for("#state", "1 node unreachable")
+        assert set(pool.map(state_of_n3, ["", *(f"viewer{i}:v" for i in range(5))])) == {"down"}
+        browser.wait_for("#state", "1 node down")
+
+
+@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+def test_the_command_in_the_warning_ends_an_endless_script(
+    browser: Browser, watched: TestCluster, command: str
+) -> None:
+    browser.open(url_of(watched))
+    browser.wait_for("#state", ", healthy")
+    with watched["n3"].client(client_name=command) as client, ThreadPoolExecutor(1) as pool:
+        script = pool.submit(client.execute_command, command, "while true do end", 0)
+        try:
+            warning = browser.wait_for("#notices", f"its client is {command} default@")
+            assert "not healthy" in browser.text("#state")
+            assert f"{command} default@" in browser.text("#busiest-clients")
+            subprocess.run(["/bin/sh", "-c", warning.split("`")[1]], check=True, timeout=START_S)
+        except BaseException:
+            watched["n1"].call("SCRIPT", "KILL")
+            raise
+        assert "killed" in str(script.exception())
+    assert re.search(rf' n3 [\d.]+ {command} \S+ {command} "while true do end" 0', browser.wait_for("#slow", command))
+    browser.wait_for("#state", ", healthy")
+
+
+def test_a_node_that_is_killed_and_restarted_is_down_and_gets_no_advice(browser: Browser, watched: TestCluster) -> None:
+    browser.open(url_of(watched))
+    browser.wait_for("#state", ", healthy")
+    seen, site = set(), Site(None, int(watched["n2"].options["METRICS_PORT"]))
+    is_done = threading.Event()
+
+    def watch() -> None:
+        while not is_done.is_set():
+            sample = json.load(site.get("/overview"))
+            seen.update([sample["nodes"][2]["state"], sample["nodes"][2]["error"], *sample["warnings"]])
+
+    with ThreadPoolExecutor(1) as pool:
+        watcher = pool.submit(watch)
+        try:
+            watched["n3"].kill()
+            browser.wait_for("#state", "1 node down")
+            watched["n3"].start()
+            browser.wait_for("#state", ", healthy")
+        finally:
+            is_done.set()
+    watcher.result()
+    assert "down" in seen
+    assert not [text for text in seen if re.search("unreachable|node address|TLS|relay|no link", text)]
 
 
 def test_a_restricted_user_is_told_what_is_left_out(browser: Browser, watched: TestCluster) -> None:
@@ -330,8 +394,7 @@ def test_a_restricted_user_is_told_what_is_left_out(browser: Browser, watched: T
         admin.execute_command("ACL SETUSER default resetpass >secret")
         try:
             browser.open(url_of(watched))
-            wait_until(lambda: browser.text("#state") and browser.login_boxes, "the browser asks for a login")
-            browser.answer_login("narrow", "n")
+            log_in(browser, "narrow", "n")
             browser.wait_for("#state", "partial view")
             assert "leave out n1, n3, because this user may not run CLUSTER NODES" in browser.text("#notices")
             assert "may not run SLOWLOG GET" in browser.text("#notices")

@@ -22,7 +22,7 @@ _FLAGS = (
 
 
 class Browser:
-    """One tab. `login_boxes` has the ids of the requests for which the browser has asked for a login."""
+    """One tab. `login_boxes` has the ids of the requests for which the browser has opened its own login box."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
@@ -79,11 +79,13 @@ class Browser:
         """Waits until the text of an element contains `part`, and returns it."""
         return wait_until(lambda: part in (text := self.text(selector)) and text, f"{selector} shows {part!r}")
 
-    def answer_login(self, user: str = "", password: str = "") -> None:
-        """Fills in the newest login box, or cancels it if there is no `user`."""
-        login = {"response": "ProvideCredentials", "username": user, "password": password}
-        answer = login if user else {"response": "CancelAuth"}
-        self.call("Fetch.continueWithAuth", requestId=self.login_boxes[-1], authChallengeResponse=answer)
+    def type(self, selector: str, text: str) -> None:
+        """Replaces the text of an input field."""
+        self.evaluate(f"document.querySelector({selector!r}).focus(); document.activeElement.select()")
+        self.call("Input.insertText", text=text)
+
+    def press_enter(self) -> None:
+        self.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", text="\r", windowsVirtualKeyCode=13)
 
 
 @contextmanager

@@ -5,8 +5,8 @@ dashboard shows only what the user's ACL rules allow. That scheme sends the pass
 asked for one only over HTTPS or on this machine, where a tunnel or a TLS proxy may end. A header such as
 `X-Forwarded-Proto` does not count: a proxy on another machine would still forward the password in clear text.
 
-A browser closes its login box when the request that opened it times out. The page's polls, which have a timeout, are
-therefore marked with `X-Requested-With` and get no challenge. The page logs in with a request that has neither.
+The page has its own login form, because a browser's login box cannot say why a login has failed. The page's requests
+are marked with `X-Requested-With`, and get no challenge, which would open that box.
 
 A scrape needs no login. It gets the metrics that name users only if it logs in, under the same conditions as a visitor,
 as a user who may run ACL USERS.
@@ -127,14 +127,25 @@ def with_dashboard(
                 return respond(start, "403 Forbidden", "text/plain", _CLEAR_TEXT)
             challenge = [] if "HTTP_X_REQUESTED_WITH" in environ else [("WWW-Authenticate", 'Basic realm="respkv"')]
             return respond(start, "401 Unauthorized", "text/plain", error, *challenge)
-        shown = sample | {
-            "served_by": name,
-            "warnings": [complete(warning) for warning in sample["warnings"]],
-            "upgrade_advice": complete("every node supports a later cluster version: run `respkv change upgrade`"),
-        }
+        shown = _with_suggestions(sample) | {"served_by": name}
         return respond(start, "200 OK", "application/json", json.dumps(shown))
 
     return app
+
+
+def _with_suggestions(sample: Sample) -> Sample:
+    """Returns a copy of `sample` in which the suggestions of all messages are completed."""
+
+    def completed(part: dict[str, Any], *fields: str) -> dict[str, Any]:
+        return part | {field: complete(part[field]) for field in fields}
+
+    return sample | {
+        "warnings": list(map(complete, sample["warnings"])),
+        "notes": list(map(complete, sample["notes"])),
+        "nodes": [completed(node, "error", "not_ready") for node in sample["nodes"]],
+        "change": sample["change"] and completed(sample["change"], "progress"),
+        "upgrade_advice": complete("every node supports a later cluster version: run `respkv change upgrade`"),
+    }
 
 
 def _may_list_users(addresses: Callable[[], list[Address]], authorization: str) -> bool:

@@ -300,8 +300,8 @@ class Busiest:
         for rank, ((database, key), rates) in enumerate(shown):
             fields[f"busy_key{rank}"] = f"db={database},key={_quoted(key)},{rates}"
         for session, script in scripts:
-            name, user = _quoted(shortened(session.name)), _quoted(shortened(session.user.name))
-            fields[f"script_client{script.shard}"] = f"name={name},user={user},addr={_quoted(session.address)}"
+            names = f"name={_quoted(shortened(session.name))},user={_quoted(shortened(session.user.name))}"
+            fields[f"script_client{script.shard}"] = f"{names},addr={_quoted(session.address)}"
         return fields
 
 

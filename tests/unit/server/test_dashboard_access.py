@@ -36,7 +36,8 @@ dashboard = partial(with_dashboard, name="n1", connections_max=lambda: 8, metric
 )
 def test_a_remote_visitor_needs_whatever_would_authenticate_a_client(options, status, monkeypatch) -> None:
     monkeypatch.setattr(
-        "respkv.admin.dashboard.sample_cluster", lambda _watcher: {"nodes": [{"error": ""}], "warnings": []}
+        "respkv.admin.dashboard.sample_cluster",
+        lambda _watcher: {"nodes": [{"error": "", "not_ready": ""}], "warnings": [], "notes": [], "change": None},
     )
     config = Config(**{"bind": "0.0.0.0", "protected_mode": False} | options)
     access, node, statuses = Access.without_clients(config, stopped_clock()), Address("127.0.0.1", config.port), []
@@ -49,7 +50,12 @@ def test_a_remote_visitor_needs_whatever_would_authenticate_a_client(options, st
 
 @pytest.mark.parametrize(("errors", "status"), [(["NOAUTH", ""], "200"), (["NOAUTH"], "401")])
 def test_a_visitor_is_asked_to_log_in_only_if_no_node_responds(errors, status, monkeypatch) -> None:
-    sample = {"nodes": [{"error": each} for each in errors], "warnings": []}
+    sample = {
+        "nodes": [{"error": each, "not_ready": ""} for each in errors],
+        "warnings": [],
+        "notes": [],
+        "change": None,
+    }
     monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", lambda _watcher: sample)
     node, statuses = Address("127.0.0.1", 6379), []
     app = dashboard(None, node, lambda _: None, lambda: True, lambda: [node])
@@ -63,7 +69,7 @@ LOGIN = {"HTTP_AUTHORIZATION": "Basic YTpi"}
 
 def status_of(monkeypatch: pytest.MonkeyPatch, request: dict[str, str], error: str, *, has_password: bool) -> str:
     """Returns the status of a request to the dashboard of a node that answers with `error`."""
-    sample = {"nodes": [{"error": error}], "warnings": []}
+    sample = {"nodes": [{"error": error, "not_ready": ""}], "warnings": [], "notes": [], "change": None}
     monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", lambda _watcher: sample)
     node, responses = Address("127.0.0.1", 6379), []
     app = dashboard(lambda _, start: start("200", []), node, lambda _: None, lambda: has_password, lambda: [node])
@@ -129,7 +135,7 @@ def test_a_failure_of_tls_never_sends_the_password_to_peers_in_clear_text(
 ) -> None:
     def fail(address: Address) -> dict[str, object]:
         tried.append((address.port, address.tls is not None))
-        return {"nodes": [{"error": "cannot connect"}], "warnings": []}
+        return {"nodes": [{"error": "cannot connect", "not_ready": ""}], "warnings": [], "notes": [], "change": None}
 
     monkeypatch.setattr("respkv.admin.dashboard.Watcher", lambda address: address)
     monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", fail)
