@@ -20,6 +20,7 @@ from tests.sim.parameters import (
     ORDER_FROM,
     OVERLOAD_FROM,
     READ_BURSTS_FROM,
+    REPLACEMENTS_FROM,
     ROCKSDB_FROM,
     SLOW_LINKS_FROM,
     STABLE_LEADER_FROM,
@@ -39,6 +40,7 @@ FAMILIES = {
         ("ran ahead", "joined an entry in flight", "applied beside an execution", "is killed", "loses power"),
     ),
     "members": (CHANGES_FROM, 12, ("fault after", "completed: shard", "completed: node", "loses its disk")),
+    "replacements": (REPLACEMENTS_FROM + 7, 8, ("change_requested", "completed: replace", "cancelled: replace")),
     "cross-shard": (
         CROSS_SHARD_FROM + 47,
         10,

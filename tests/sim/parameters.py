@@ -71,6 +71,7 @@ OVERLOAD_FAULTS = {"heal": 10.0, "start": 10.0, "transfer": 4.0, "flaky link": 2
 
 FAMILY_SEEDS = 100_000_000
 CHANGES_FROM = 100_000_000  # the first seed that changes members
+REPLACEMENTS_FROM = 190_000_000  # the first of those seeds in which nodes soon count as lost
 CROSS_SHARD_FROM = 200_000_000  # the first seed with the cross-shard workload
 MIGRATIONS_FROM = 300_000_000  # the first seed that adds and removes shards
 LARGE_CLUSTER_FROM = 390_000_000  # the first of those seeds with `LARGE_CLUSTER_NODES` nodes
@@ -126,6 +127,7 @@ FEATURES = {
     "small pages": Feature(0.5),  # of the seeds with collections
     "mistakes": Feature(0.15),
     "changes": Feature(0.47, _family(CHANGES_FROM)),
+    "replacements": Feature(0.4, range(REPLACEMENTS_FROM, CROSS_SHARD_FROM), shared_from=ALL_FEATURES_FROM),  # of those
     "cross-shard": Feature(0.37, _family(CROSS_SHARD_FROM, 2 * FAMILY_SEEDS)),
     "migrations": Feature(0.57, _family(MIGRATIONS_FROM)),  # of the cross-shard seeds
     "missed gate": Feature(0.5),  # of the seeds with migrations
@@ -255,6 +257,7 @@ class Parameters:
     slows_scripts: bool = False  # their calls take time, and use up the participants' time slices
     script_fault_s: float = 0.0  # the mean time between two faults in the middle of a script; 0 for none
     migrates: bool = False  # slots may move, so their ownership is checked
+    spares: int = 0  # the nodes that ask to join when the faults begin
     part_rows: int = 4  # records per part of a migration
     staging_s: float = 0.0  # the minimum duration of a migration's copy, as if its slots held much more data
     databases: tuple[int, ...] = (0,)  # the groups of keys are distributed over these
@@ -406,6 +409,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         parameters = _with_other_families(_with_variations(parameters, seed), seed)
         parameters = _with_read_bursts(_with_overload(_with_client_tasks(parameters, seed), seed), seed)
         parameters = _with_bulk_senders(_with_late_writes(_with_cross_shard_scripts(parameters, seed), seed), seed)
+        parameters = _with_replacements(parameters, seed)
     return _with_stable_leader(parameters) if parameters.leader_stays else parameters
 
 
@@ -504,6 +508,23 @@ def _with_changes(parameters: Parameters, seed: int) -> Parameters:
         steps=rng.choice((20, 40)),
         step_s=2.0,
         **rng.choice(({}, {}, {}, {}, *({"appendfsync": each, "power_fails": False} for each in ("everysec", "no")))),
+    )
+
+
+def _with_replacements(parameters: Parameters, seed: int) -> Parameters:
+    """Adds spare nodes, and failures that outlast a short `cluster-replace-after`."""
+    if not (has(seed, "changes") and has(seed, "replacements")) or parameters.mistakes or parameters.replicas < 3:
+        return parameters
+    rng, faults = random.Random(f"replacements {seed}"), parameters.faults
+    return replace(
+        parameters,
+        options=parameters.options | {"replace_after_s": rng.choice((1, 1, 2))},
+        spares=rng.choice((1, 2)),
+        replica_counts=(3,),
+        request_s=rng.choice((4.0, 16.0)),
+        aimed=rng.choice((0.01, 0.05)),
+        faults=faults | {"lasting failure": sum(faults.values()) / 4},
+        steps=min(parameters.steps, 20),
     )
 
 

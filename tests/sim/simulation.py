@@ -117,7 +117,7 @@ def _run(world: World) -> None:
     if "bulk sender" in parameters.tasks:
         bulk_senders.prepare(world)
     world.start()
-    if parameters.cross_shard or parameters.tasks or parameters.loses_copies:
+    if parameters.cross_shard or parameters.tasks or parameters.loses_copies or parameters.spares:
         _await_newest_version(world)
     world.clients = [Client(world, number) for number in range(parameters.clients)]
     if parameters.preloads:
@@ -159,6 +159,8 @@ def _inject_faults(world: World, operator: Operator) -> None:
         world.corruption.start()
     for name in parameters.first_faults:
         inject_fault(world, rng, name)
+    for _ in range(parameters.spares):
+        world.add_node()
     if parameters.requests:
         world.change_step = AimedFaults(world).on_step
         operator.make_random_requests()

@@ -332,7 +332,7 @@ def test_a_full_cache_fits_on_a_spare_with_the_same_limit():
 # -- the operator
 
 
-@pytest.mark.sample(1)
+@pytest.mark.campaign
 @pytest.mark.parametrize("rolls_back", [False, True])
 def test_a_cancelled_replacement_begins_again_only_after_the_node_has_returned(rolls_back):
     with cluster(shards=2) as sim:

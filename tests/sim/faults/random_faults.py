@@ -186,6 +186,19 @@ def _kill(world: World, rng: random.Random) -> None:
         node.kill()
 
 
+def _lasting_failure(world: World, rng: random.Random) -> None:
+    """Leaves one node down in an otherwise connected cluster, until its replacement has begun or could have."""
+    world.network.heal()
+    for node in list(world.nodes.values()):
+        node.resume()
+        node.start()
+    world.run(2.0)
+    if holders := [node for node in world.up() if node.replicas]:
+        rng.choice(holders).kill(power=rng.random() < 0.5)
+    world.step_until(lambda: (change := world.cluster_map.change) is not None and change.replaced is not None, 5.0)
+    world.run(rng.random() * 3)
+
+
 def _power(world: World, rng: random.Random) -> None:
     node = _some_node(world, rng)
     if node is not None:
@@ -289,6 +302,7 @@ _NETWORK_FAULTS: dict[str, Fault] = {
 _FAULTS: dict[str, Fault] = {
     "heal": _heal,
     "kill": _kill,
+    "lasting failure": _lasting_failure,
     "power": _power,
     "power everywhere": _power_everywhere,
     "die at a step": _die_at_a_step,

@@ -179,7 +179,7 @@ class Operator:
     def _replace_lost(self, seen: ClusterMap) -> Request | None:
         """Returns the next request towards removing a lost member. A change that waits for it is cancelled first."""
         lost, change = self._lost(seen)[0], seen.change
-        if change is not None:
+        if change is not None and change.replaced != lost:
             return (
                 None
                 if lost in change.leaving and not change.is_cancelled
