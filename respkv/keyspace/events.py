@@ -42,16 +42,18 @@ class Observer:
 
     Attributes:
         event_mask: the mask of event classes to collect.
+        reports_writes: whether clients' writes have effects. If not, only expiry, eviction or misses do.
         events: the collected events, in order.
         writers: each written key, with its writer's client mark; empty if that is unknown or ambiguous.
         flushed: whether a database was flushed.
         writer: the mark of the client whose command is being executed, or empty.
     """
 
-    __slots__ = ("event_mask", "events", "flushed", "writer", "writers")
+    __slots__ = ("event_mask", "events", "flushed", "reports_writes", "writer", "writers")
 
     def __init__(self) -> None:
         self.event_mask = 0
+        self.reports_writes = True
         self.clear()
 
     def committed(self, term: int) -> None:

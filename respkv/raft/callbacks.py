@@ -37,5 +37,8 @@ class GroupCallbacks(Protocol):
     def role_changed(self) -> None:
         """Called after leadership was gained or lost."""
 
+    def leader_synced(self) -> None:
+        """Called on a leader when entries that are not committed yet have become durable."""
+
     def members_changed(self) -> None:
         """Called after another configuration has taken effect."""

@@ -4,6 +4,9 @@ By itself, PySyncObj would truncate a log that matches, accept a commit index be
 respond before anything is durable. It is therefore given only the entries that the log lacks, following an entry that
 is known to match. Its responses are held here until the entries and the term that they reflect are durable.
 
+A follower also commits the durable entries that its leader has *vouched* for. It counts the two copies that the leader
+would count. Both were stored in the leader's term, so before either replica voted in a later one.
+
 A follower with missing entries (`respkv.raft.salvage`) asks for the log from the first of them on.
 
 A follower that is catching up may store entries faster than it can apply them, and its log is in memory. So while many
@@ -45,6 +48,7 @@ class Follower:
 
     Attributes:
         verified: the index up to which the log is known to match the current leader's.
+        vouched: the term and the index of the latest vouch.
         is_halted: it stores no entries.
         is_behind: it is halted, or has not caught up since it was or since it had no space for a snapshot.
         wants_snapshot: it is halted, and has asked for a snapshot.
@@ -61,6 +65,7 @@ class Follower:
         is_apply_paused: Callable[[], bool],
     ) -> None:
         self.verified = 0
+        self.vouched = 0, 0
         self.is_halted = self.is_behind = self.wants_snapshot = False
         self.may_apply = True
         self._snapshot_after_s = tunables.halted_snapshot_after_s
@@ -241,6 +246,33 @@ class Follower:
                 if durable_next >= next_index:
                     del self._held[name]
                 self._send(name, Ack(ACK, self._shard, term, min(durable_next, next_index), True, False, sent))
+
+    # -- vouches
+
+    def on_vouch(self, name: str, term: int, index: int) -> bool:
+        """Notes that the log of leader `name` is durable up to `index`. Returns whether the commit index has advanced.
+
+        Until an `APPEND` of that term has named the leader, `verified` describes the log of an earlier one.
+        """
+        if term != self._core.term or name != self._core.leader_id:
+            return False
+        self.vouched = term, index
+        return self.commit_vouched()
+
+    def commit_vouched(self) -> bool:
+        """Commits the vouched entries that this replica may acknowledge, and returns whether there were any."""
+        core, (term, index) = self._core, self.vouched
+        if index <= core.commit or term != core.term:
+            return False
+        index = min(index, core.log.durable, self.verified)
+        if index <= core.commit or self.is_behind or not (core.votes and core.log.state_durable):
+            return False
+        core.commit = index
+        return True
+
+    def is_vouched(self, index: int, term: int) -> bool:
+        """Whether the leader that has proposed the entry `index` in `term` has vouched for it."""
+        return term == self.vouched[0] and index <= self.vouched[1]
 
     def start_over(self) -> None:
         """Resets the follower's state after its log was lost."""

@@ -33,6 +33,7 @@ from respkv.shard.protocol.messages import (
     ReadResponse,
     Send,
     SteppedDown,
+    Vouch,
     parse,
 )
 from respkv.shard.state.local import LocalState
@@ -89,6 +90,10 @@ class Inbox:
             case ForwardResponse():
                 self._forwarding.on_response(message)
                 self._wake()
+            case Vouch():
+                group = self._leadership.group
+                if group is not None and group.follower.on_vouch(peer, message.term, message.index):
+                    self._wake()
             case Delayed():
                 self._reads.on_delayed(message)
                 self._forwarding.on_delayed(message)

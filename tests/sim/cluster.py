@@ -36,8 +36,9 @@ from respkv.admin.client import parse_info
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
 from respkv.keyspace.hash_slot import slot_of
-from respkv.raft.messages import PREVOTE
+from respkv.raft.messages import ACK, PREVOTE
 from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.messages import VOUCH
 from tests.sim import disk, seams
 from tests.sim.checks import final_checks
 from tests.sim.checks.invariants import Broken
@@ -449,6 +450,10 @@ class Sim:
         The default of each is all. A message is a list that starts with its kind and its shard.
         """
         return self.world.network.hold(sources, targets, lambda each: (not kinds or each[0] in kinds) and where(each))
+
+    def hold_commits(self, shard: int | None = None) -> Hold:
+        """Keeps every replica of `shard`, or of all shards, from committing. Reads are not confirmed either."""
+        return self.hold(ACK, VOUCH, where=lambda each: shard in (None, each[1]))
 
     def hold_from(self, kind: int, source: str, target: str) -> Hold:
         """Holds back the next message of this kind and all that follow it, as a stalled TCP connection does."""

@@ -146,6 +146,7 @@ FEATURES = {
     "notifications": Feature(0.6),  # likewise
     "shared commits": Feature(0.7, shared_from=ALL_FEATURES_FROM),  # likewise
     "late writes": Feature(0.3, shared_from=ALL_FEATURES_FROM),  # of the seeds with several shards
+    "late acks": Feature(0.5, shared_from=ALL_FEATURES_FROM),
     "overload": Feature(0.5, _family(OVERLOAD_FROM)),
     "pairs": Feature(0.4),  # of the seeds with overload
     "read bursts": Feature(0.5, shared_from=READ_BURSTS_FROM),  # of the seeds with strings across shards
@@ -185,6 +186,11 @@ PAUSED_LEADERS: dict[str, Any] = {
     "nodes": 3, "replicas": 3, "shards": 1, "clients": 2, "think_s": 0.2, "kinds": ("string",), "lease_nodes": "",
     "drop": 0.0, "reorder": 0.0, "duplicate": 0.0, "again": 0.0, "clocks_freeze": True, "steps": 4,
     "faults": dict.fromkeys(FAULTS, 0.0) | {"paused leader": 1.0},
+}  # fmt: skip
+
+LATE_ACKS: dict[str, Any] = {
+    "nodes": 3, "replicas": 3, "shards": 1, "clients": 4, "think_s": 0.01, "kinds": ("string",), "steps": 2,
+    "lease_nodes": "", "faults": dict.fromkeys(FAULTS, 0.0) | {"late acks": 1.0},
 }  # fmt: skip
 
 
@@ -410,6 +416,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         parameters = _with_read_bursts(_with_overload(_with_client_tasks(parameters, seed), seed), seed)
         parameters = _with_bulk_senders(_with_late_writes(_with_cross_shard_scripts(parameters, seed), seed), seed)
         parameters = _with_replacements(parameters, seed)
+        parameters = _with_late_acks(parameters, seed)
     return _with_stable_leader(parameters) if parameters.leader_stays else parameters
 
 
@@ -726,6 +733,13 @@ def _with_overload(parameters: Parameters, seed: int) -> Parameters:
         tasks=parameters.tasks + ("slow sender",) * rng.choice((3, 6)),
         kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),
     )
+
+
+def _with_late_acks(parameters: Parameters, seed: int) -> Parameters:
+    """Lets followers apply entries long before their leader does."""
+    if not has(seed, "late acks"):
+        return parameters
+    return replace(parameters, faults=parameters.faults | {"late acks": 0.3 * sum(parameters.faults.values())})
 
 
 def _with_late_writes(parameters: Parameters, seed: int) -> Parameters:

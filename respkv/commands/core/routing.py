@@ -15,7 +15,7 @@ class Routing:
     is_never_queued: bool = False  # it runs at once inside MULTI
     runs_while_subscribed: bool = False  # a RESP2 subscriber may send it
     waits_for_gate: bool = False  # a server command that uses shards from its first step on
-    inspects_replicas: bool = False  # it reads local replicas without regard to cross-shard locks
+    inspects_replicas: bool = False  # it reads local replicas without asking their leaders
     manages_cluster: bool = False  # a CLUSTER subcommand that Redis lacks, and that runs despite `strict-standalone`
 
     # -- what it uses

@@ -1,8 +1,8 @@
 """Serves the reads that a cluster client sends to a follower after READONLY.
 
 They are not linearizable, but clients such as Redisson expect to see the write that they have just made. So the node
-reports that it serves such reads, and the leader then announces each commit before it replies to the writer. A read
-waits briefly for the entries that are known to be committed or, until that report has had its effect, for all entries.
+reports that it serves such reads, and the leader then announces each commit, or vouches to both followers, before the
+writer gets its reply. A read waits briefly for those entries or, until that report has had its effect, for all entries.
 """
 
 from __future__ import annotations
@@ -72,7 +72,9 @@ class StaleReads:
         assert group is not None
         began_at, _ = self._periods.get(handle.shard, (now, now))
         self._periods[handle.shard] = began_at, now
-        index = group.commit if now - began_at >= REPORT_DELAY_S else group.log.last_index
+        index = group.log.last_index
+        if now - began_at >= REPORT_DELAY_S:
+            index = min(index, max(group.commit, group.follower.vouched[1]))
         return index if index > group.applied and now >= self._lagging_until.get(handle.shard, NEVER) else 0
 
     def read_when_applied(self, call: MultiStepCall, key: bytes, index: int) -> Steps[Reply]:

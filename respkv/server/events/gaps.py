@@ -104,7 +104,7 @@ class GapDetector(Service):
             has_gap = not is_first and group.elections.transferred_by is None
             term = self._terms[self._node, shard] = group.term
         else:
-            has_gap = group.applied < group.log.last_index or (machine is not None and machine.locks.are_held)
+            has_gap = group.applied < group.log.last_index or (machine is not None and machine.locks.has_intent)
             term = self._terms.pop((self._node, shard))
         # An end has no number: a node that misses it has lost its link during the term, which it knows.
         notice = TermNotice(

@@ -142,7 +142,7 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
     (
         "shard_prepared",
         "1 if this replica has prepared a cross-shard transaction and awaits its outcome.",
-        lambda replica: int(replica.machine.locks.are_held),
+        lambda replica: int(replica.machine.locks.has_intent),
     ),
     (
         "shard_prepared_seconds",

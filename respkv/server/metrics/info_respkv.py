@@ -81,7 +81,7 @@ def _replica_fields(replica: Replica) -> Fields:
         "corrupt": int(replica.repair.replacement.is_required),
         "unreadable_keys": len(replica.repair.keys.unreadable),
         "lost_keys": len(replica.repair.keys.lost),
-        "prepared": int(locks.are_held),
+        "prepared": int(locks.has_intent),
         "prepared_ms": int(locks.held_s * 1000),
         "commands": replica.handle.traffic.total,
         "rejects": "+".join(rejecting_resources(replica)),

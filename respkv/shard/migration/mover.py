@@ -197,7 +197,7 @@ class Mover:
         A prepared handover is settled before the request executes, and makes it a no-op.
         """
         machine, epoch = self._leading(), self._handle.batcher.slot_epoch
-        if machine is None or machine.slot_epoch >= epoch or machine.locks.are_held or self._is_request_in_flight:
+        if machine is None or machine.slot_epoch >= epoch or machine.locks.has_intent or self._is_request_in_flight:
             return
         if is_recreated(machine.db.slot_record, machine.db):
             self._submit(AdoptEpoch(epoch))

@@ -36,6 +36,7 @@ class Applier:
         blocked: BlockedClients,
         *,
         leads: Callable[[], bool],
+        is_vouched: Callable[[int, int], bool],
         wake: Callable[[], None],
         offload: Offload,
         fatal: Callable[[BaseException], None],
@@ -47,6 +48,7 @@ class Applier:
         self._inflight = inflight
         self._blocked = blocked
         self._leads = leads
+        self._is_vouched = is_vouched
         self._wake = wake
         self._on_deliveries = on_deliveries
         self._on_term_applied = on_term_applied
@@ -83,7 +85,7 @@ class Applier:
             entry = cached[1] if cached is not None and known else decode_entry(command)
             machine.apply(index, term, entry.now_ms, columns_of(entry.writes))
             self._keep_messages(index, term, entry)
-            self._applied(entry, None)
+            self._applied(index, term, entry, None)
         else:
             legacy.apply(machine, index, term, memoryview(command)[1:])
         self._end_entry(index, term)
@@ -110,7 +112,7 @@ class Applier:
                 return False
             if result is None:
                 self._keep_messages(index, term, entry)
-            self._applied(entry, self._inflight.proposal_at(index, term))
+            self._applied(index, term, entry, self._inflight.proposal_at(index, term))
         self._end_entry(index, term)
         self._wake()
         return True
@@ -121,7 +123,7 @@ class Applier:
             assert self._state.writer is not None
             self._state.writer.recent_messages.add(index, (index, term, last.replies), len(last.replies))
 
-    def _applied(self, entry: Entry, proposal: Proposal | None) -> None:
+    def _applied(self, index: int, term: int, entry: Entry, proposal: Proposal | None) -> None:
         """Delivers the replies of an applied entry to the clients of this node that wait for them.
 
         `proposal` holds the entry's commands and their replies if this node proposed it, and is None otherwise.
@@ -133,7 +135,7 @@ class Applier:
             if origin.request < 0:
                 self._blocked.record_served(origin)
             elif origin.node == self._node and origin.request in self._inflight.forwards:
-                self._inflight.complete_forwarded(origin.request, origin.replies)
+                self._inflight.complete_forwarded(origin.request, origin.replies, self._is_vouched(index, term))
 
     def _complete(self, proposal: Proposal) -> None:
         self._inflight.complete_proposal(proposal)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
-from typing import Literal
+from typing import Any, Literal
 
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.events import Observer
@@ -54,6 +54,7 @@ class LocalState:
         self.get_plain: GetPlain = _needs_slow_path
         self.get_cached = _NO_CACHE.get_cached
         self.slot_epoch: int | None = None
+        self._unguarded: tuple[GetPlain, Callable[[bytes], Any]] = self.get_plain, self.get_cached
         self._observer: Observer | None = None
         self._usage: Usage | None = None
         self._encodings = Encodings()
@@ -74,15 +75,16 @@ class LocalState:
             self.on_slot_epoch()
 
     def refresh(self) -> None:
-        """Rebuilds the fast paths, after the reader's locks or the settings have changed."""
+        """Rebuilds the fast paths, after the settings have changed."""
         self.read_from(self.reader)
 
     def read_from(self, machine: Machine | None) -> None:
         """Makes `machine` serve reads, and gives it the current settings."""
         self.reader = machine
-        self.get_plain, self.get_cached = _needs_slow_path, _NO_CACHE.get_cached
+        self._unguarded = _needs_slow_path, _NO_CACHE.get_cached
         if machine is not None:
             self._configure(machine)
+        self.follow_locks()
         self.on_change()
 
     def _configure(self, machine: Machine) -> None:
@@ -94,15 +96,18 @@ class LocalState:
         if self._avoids_plain_reads:
             return
         if usage is None:
-            self.get_plain, self.get_cached = machine.get_plain, machine.cache.get_cached
+            self._unguarded = machine.get_plain, machine.cache.get_cached
         else:
-            self.get_plain = usage.recording_uses(machine.get_plain)
-            self.get_cached = usage.recording_hits(machine.cache.get_cached)
-        if machine.locks.are_held:
-            self._bypass_locked_keys(machine.locks.covers)
+            self._unguarded = usage.recording_uses(machine.get_plain), usage.recording_hits(machine.cache.get_cached)
+
+    def follow_locks(self) -> None:
+        """Adapts the fast paths after `Locks.are_held` has changed. They check no lock while none is held."""
+        self.get_plain, self.get_cached = self._unguarded
+        if self.reader is not None and self.reader.locks.are_held:
+            self._bypass_locked_keys(self.reader.locks.covers)
 
     def _bypass_locked_keys(self, is_locked: Callable[[bytes], bool]) -> None:
-        """Makes GET's fast paths decline the keys that a cross-shard transaction has locked."""
+        """Makes GET's fast paths decline the locked keys."""
         get_plain, get_cached = self.get_plain, self.get_cached
         self.get_plain = lambda slot, key: False if is_locked(key) else get_plain(slot, key)
         self.get_cached = lambda key: None if is_locked(key) else get_cached(key)
@@ -113,7 +118,8 @@ class LocalState:
         self.refresh()
 
     def is_observed(self) -> bool:
-        return self._observer is not None
+        """Whether clients' writes cause invalidations or keyspace events, which must precede their replies."""
+        return self._observer is not None and self._observer.reports_writes
 
     def track_usage(self, usage: Usage | None) -> None:
         """Records key accesses in `usage` from now on, for eviction or idle times. None stops recording."""

@@ -1,14 +1,17 @@
-"""The locks of a shard that has prepared a cross-shard transaction and does not know its outcome yet.
+"""The keys of a shard whose applied values may be outdated, so that their reads must wait.
 
-Such a shard stores an intent. Other shards may have applied their part already, so a read of a key in the intent must
-wait until the round is settled. An intent that flushes a database or hands over slots locks all keys.
+- A shard that has prepared a cross-shard transaction stores an intent. Other shards may have applied their part
+  already, so its keys are locked until the round is settled. A flush or a handover of slots locks all keys.
+- A follower may have acknowledged the entries that its leader has vouched for
+  (`respkv.shard.pipeline.leading.vouching`), so their keys are locked until the leader has applied them. A read is
+  *due* once those are applied that were vouched for when it arrived. Later ones are concurrent with it.
 
-`ChangeInFlight` tells the caller to repeat a read later.
+A read that names no keys waits for every lock. `ChangeInFlight` tells the caller to repeat it later.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY
 from respkv.keyspace.values import ChangeInFlight
@@ -21,16 +24,20 @@ from respkv.system.clock import Clock
 
 
 class Locks:
-    """Tracks the intent in the shard's storage engine, and the keys that it locks.
+    """Tracks the intent in the shard's storage engine, the vouched entries, and the keys that they lock.
 
     `on_change` is called after `are_held` has changed.
 
     Attributes:
-        are_held: whether an intent is stored.
+        are_held: whether any key may be locked. Only then must a read call `check` or `check_keys`.
+        has_intent: whether an intent is stored.
+        vouched: the index of the last entry that is vouched for and not yet applied, or 0.
     """
 
     def __init__(self, engine: Reader, clock: Clock, on_change: Callable[[], None]) -> None:
-        self.are_held = engine.has(INTENT_KEY, RECORDS_BUCKET)
+        self.are_held = self.has_intent = engine.has(INTENT_KEY, RECORDS_BUCKET)
+        self.vouched = 0
+        self._vouched_keys: dict[bytes, int] = {}  # with the last such entry that writes each
         self._on_change = on_change
         self._engine = engine
         self._now = clock.now
@@ -40,19 +47,38 @@ class Locks:
 
     def refresh(self) -> None:
         """Must be called after a Raft log entry has stored or removed the intent."""
-        self.are_held = self._engine.has(INTENT_KEY, RECORDS_BUCKET)
+        self.has_intent = self._engine.has(INTENT_KEY, RECORDS_BUCKET)
         self._intent = self._keys = None
         self._changed_at = self._now()
-        self._on_change()
+        self._update()
+
+    def vouch(self, index: int, keys: Sequence[bytes]) -> None:
+        """Locks the stored `keys` until the entry `index`, which writes them, is applied."""
+        self.vouched = index
+        self._vouched_keys.update(dict.fromkeys(keys, index))
+        self._update()
+
+    def release_vouched(self, applied: int) -> None:
+        """Unlocks the keys of the entries up to `applied`."""
+        if applied < self.vouched:
+            self._vouched_keys = {key: index for key, index in self._vouched_keys.items() if index > applied}
+        else:
+            self.vouched, self._vouched_keys = 0, {}
+            self._update()
+
+    def _update(self) -> None:
+        if self.are_held != (self.has_intent or self.vouched > 0):
+            self.are_held = not self.are_held
+            self._on_change()
 
     @property
     def held_s(self) -> float:
         """The time since this replica applied or loaded the stored intent, or 0 if there is none."""
-        return self._now() - self._changed_at if self.are_held else 0.0
+        return self._now() - self._changed_at if self.has_intent else 0.0
 
     @property
     def intent(self) -> Intent:
-        """The stored intent. Requires `are_held`. Raises `Damaged` if its record is corrupt."""
+        """The stored intent. Requires `has_intent`. Raises `Damaged` if its record is corrupt."""
         if self._intent is None:
             record = self._engine.get(INTENT_KEY, RECORDS_BUCKET)
             assert record is not None
@@ -62,13 +88,16 @@ class Locks:
     @property
     def is_intent_unreadable(self) -> bool:
         try:
-            _ = self.are_held and self.intent
+            _ = self.has_intent and self.intent
         except Damaged:  # the engine has reported it to the replica, which repairs it
             return True
         return False
 
     def covers(self, key: bytes) -> bool:
-        """Whether the intent may change the stored key `key`. Requires `are_held`."""
+        """Whether the stored key `key` is locked."""
+        return key in self._vouched_keys or (self.has_intent and self._intent_covers(key))
+
+    def _intent_covers(self, key: bytes) -> bool:
         if self.is_intent_unreadable:
             return True
         writes = self.intent.writes
@@ -81,13 +110,14 @@ class Locks:
         """Whether the intent changes the shard's slots, whose new owner may be accepting writes already."""
         return SLOT_RECORD_KEY in written
 
-    def check_keys(self, keys: Iterable[bytes]) -> None:
-        """Raises `ChangeInFlight` if a read of the stored keys `keys` must wait. Requires `are_held`."""
-        if any(map(self.covers, keys)):
+    def check_keys(self, keys: Iterable[bytes], *, is_due: bool = False) -> None:
+        """Raises `ChangeInFlight` if a read of the stored keys `keys` must wait."""
+        if (self.has_intent or not is_due) and any(map(self.covers, keys)):
             raise ChangeInFlight
 
-    def check(self, args: list[bytes]) -> None:
+    def check(self, args: list[bytes], *, is_due: bool = False) -> None:
         """Raises `ChangeInFlight` if the read `args` must wait. Requires `are_held`."""
-        if not uses_only_named_keys(args):
-            raise ChangeInFlight
-        self.check_keys(keys_of(args))
+        if self.has_intent or not is_due:
+            if not uses_only_named_keys(args):
+                raise ChangeInFlight
+            self.check_keys(keys_of(args))

@@ -47,7 +47,7 @@ class Node:
         return self.sim.send("a", *commands)
 
     def is_locked(self, shard: int) -> bool:
-        return self.core.handles[shard].state.writer.locks.are_held
+        return self.core.handles[shard].state.writer.locks.has_intent
 
     def wait_for(self, kind: type[Message]) -> Any:
         """Waits until a message of this type has been sent, and returns the first."""

@@ -196,7 +196,7 @@ GROUP_READ = f"XREADGROUP GROUP g me BLOCK 100 STREAMS {MID}s {LOW}s > >"
         (f"BZPOPMIN {LOW} {HIGH} {MID} 0.1", f"ZADD {LOW} 1 job", 1),
         (f"BLMPOP 0.1 2 {LOW} {MID} LEFT", PUSH, 1),
         (f"BLMOVE {LOW} {MID} LEFT RIGHT 0.1", PUSH, 6),
-        (GROUP_READ, f"XADD {LOW}s * f v", 8),
+        (GROUP_READ, f"XADD {LOW}s * f v", 9),
     ],
 )
 def test_workers_that_poll_as_a_job_arrives_and_miss_it_write_nothing(command, write, entries_per_job):

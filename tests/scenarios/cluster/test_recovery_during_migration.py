@@ -30,7 +30,7 @@ def test_slots_can_move_again_after_a_recovery_in_the_middle_of_a_migration(
             sim["a"].server.changes.publish = lambda _map: None
             handovers.release()
             sim.run_until("handover_committed")
-            assert sim.replica("a", 1).machine.locks.are_held
+            assert sim.replica("a", 1).machine.locks.has_intent
         sim.kill("a")
         assert recover.run([disk.root], FLAGS) == 0
         assert "no survivor has a complete copy" not in capsys.readouterr().out

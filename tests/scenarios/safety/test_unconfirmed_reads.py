@@ -100,7 +100,7 @@ def test_a_mixed_pipeline_needs_only_the_round_trip_of_its_entry():
 def test_a_forwarded_read_confirms_the_leader_only_if_the_two_are_a_majority(options, through, is_enough):
     with Sim(**options) as sim:
         client = sim.connect(through)
-        assert client("SET key 1") == b"OK"
+        assert sim.call("a", "SET key 1") == b"OK"
         acks = sim.hold(ACK)
         client.send("GET key")
         assert client.socket.wait(0.05) == is_enough

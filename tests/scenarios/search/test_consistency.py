@@ -125,7 +125,7 @@ def test_a_query_waits_for_a_committed_transaction_that_a_shard_has_not_applied(
         sim.send("a", "MULTI", "HSET doc:{a} color red", "HSET doc:{g} color red", "EXEC")
         sim.run_until("decision_committed")
         sim.kill("a")
-        assert sim.replica("b", 1).machine.locks.are_held
+        assert sim.replica("b", 1).machine.locks.has_intent
         assert red(sim, "b") == ["doc:{a}", "doc:{g}"]
 
 

@@ -159,7 +159,7 @@ def test_a_client_that_has_closed_its_side_gets_the_earlier_replies_and_no_eleme
 def test_the_element_goes_to_a_client_that_has_blocked_meanwhile():
     with Sim() as sim:
         sim.call("a", "RPUSH jobs only")
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         leaving = sim.send("b", "BRPOP jobs 0")
         sim.run(0.05)
         waiting = sim.send("c", "BRPOP jobs 0")

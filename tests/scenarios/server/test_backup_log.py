@@ -123,16 +123,16 @@ def test_a_page_waits_for_the_settlement_of_an_intent_but_not_for_long() -> None
         [first], [second] = sim.keys_of_shard(0), sim.keys_of_shard(1)
         locks = sim.replica("b", 1).machine.locks
         sim.send("a", "MULTI", f"SET {first} 1", f"SET {second} 1", "EXEC")
-        sim.run_until(lambda: locks.are_held)
+        sim.run_until(lambda: locks.has_intent)
         found = page(sim, "b", 1, shard=1)
-        assert (found.is_complete, locks.are_held) == (True, False)
+        assert (found.is_complete, locks.has_intent) == (True, False)
         assert found.entries[-1][1] == sim.replica("b", 1).group.applied
 
         sim.send("a", "MULTI", f"SET {first} 2", f"SET {second} 2", "EXEC")
-        sim.run_until(lambda: locks.are_held)
+        sim.run_until(lambda: locks.has_intent)
         sim.hold(targets="b", sources="a")
         assert [page(sim, "b", 1, shard=1).is_complete for _ in range(2)] == [False, False]
-        assert locks.are_held
+        assert locks.has_intent
 
 
 def test_a_recovery_starts_a_new_history(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from respkv.constants.tunables import DEFAULT_TUNABLES, Tunables
-from respkv.raft.messages import ACK, APPEND
+from respkv.raft.messages import APPEND
 from respkv.server.events.follow_ups import RELEASE_REPLY
 from respkv.server.events.peer_messages import LOGGED_PUBLISH, PROGRESS, PUBLISH
 from respkv.shard.protocol.messages import FORWARD, READ
@@ -19,10 +19,6 @@ def messages(subscriber, count: int) -> list[bytes]:
     return [each[-1] for each in subscriber.replies(count)]
 
 
-def hold_commits(sim: Sim, shard: int = 0):
-    return sim.hold(ACK, where=lambda each: each[1] == shard)
-
-
 @pytest.mark.parametrize("through", ["a", "c"])
 @pytest.mark.parametrize(
     "publish", [["PUBLISH news m"], ["MULTI", "PUBLISH news m", "EXEC"]], ids=["alone", "in MULTI"]
@@ -31,7 +27,7 @@ def hold_commits(sim: Sim, shard: int = 0):
 def test_a_message_waits_for_the_writes_before_it_on_any_shard(through, publish, gap_s):
     with Sim(shards=2) as sim:
         (fast,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
-        subscriber, commits = subscribe(sim, "b"), hold_commits(sim, 1)
+        subscriber, commits = subscribe(sim, "b"), sim.hold_commits(1)
         writer = sim.send(through, f"SET {slow} new", f"INCR {fast}", *([] if gap_s else publish))
         if gap_s:
             sim.run(gap_s)
@@ -101,7 +97,7 @@ def test_a_subscriber_gets_its_own_message_after_the_reply_to_its_write():
 def test_a_message_for_a_blocked_client_follows_its_pending_replies():
     with Sim() as sim, sim.connect("a") as client:
         client.pipeline("HELLO 3", "SUBSCRIBE news")
-        commits = hold_commits(sim)
+        commits = sim.hold_commits(0)
         client.send("INCR count")
         sim.run(0.02)
         client.send("BLPOP jobs 0")
@@ -116,7 +112,7 @@ def test_a_message_for_a_blocked_client_follows_its_pending_replies():
 @pytest.mark.parametrize("last", ["PING", "BLPOP jobs 0", "QUIT"])
 def test_a_message_is_sent_although_its_client_has_left(last):
     with Sim() as sim:
-        subscriber, commits = subscribe(sim, "c"), hold_commits(sim)
+        subscriber, commits = subscribe(sim, "c"), sim.hold_commits(0)
         writer = sim.send("b", "SET key value", "PUBLISH news m", last)
         sim.run(0.05)
         sim.act("b", writer.socket.protocol.abort)
@@ -248,7 +244,7 @@ def test_in_the_cluster_view_a_script_waits_for_other_shards_only_if_it_may_publ
         client(["EVAL", source, 1, fast, "first"])  # only a script that has stayed on its shard is pipelined
         if subscriber:
             subscribe(sim, subscriber)
-        commits = hold_commits(sim, 1)
+        commits = sim.hold_commits(1)
         client.send(f"SET {slow} new", ["EVAL", source, 1, fast, "second"])
         sim.run(0.1)
         assert sim.call("a", f"SCARD {fast}") == (1 if waits else 2)

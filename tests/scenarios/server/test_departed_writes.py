@@ -4,7 +4,6 @@ from unittest.mock import patch
 
 import pytest
 
-from respkv.raft.messages import ACK
 from respkv.shard.protocol.messages import FORWARD
 from tests.scenarios.server.writers import ACROSS_SHARDS, ENDS, ON_ITS_SHARD, Client
 from tests.sim.cluster import Sim
@@ -40,7 +39,7 @@ def test_a_write_through_another_shard_waits(single, across, end):
 @pytest.mark.parametrize("last", [["SET key old"], ["MULTI", "SET key old", "EXEC"], ["FLUSHALL"]])
 def test_a_write_waits_for_the_backlog_even_with_one_shard(last, end):
     with Sim() as sim:
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         first = sim.send("c", "INCR counter", "UNSUBSCRIBE", *last)
         sim.run(0.05)
         ENDS[end](first.socket)
@@ -101,7 +100,7 @@ def test_a_backlog_behind_an_endless_wait_holds_nobody_for_long():
 
 def test_other_keys_stay_on_the_batched_route():
     with Sim() as sim:
-        commits, client, general = sim.hold(ACK), sim.connect("a"), sim["a"].server.runner._general
+        commits, client, general = sim.hold_commits(), sim.connect("a"), sim["a"].server.runner._general
         sim.send("a", "INCR key").socket.shutdown(0)
         sim.run(0.02)
         with patch.object(general, "dispatch", wraps=general.dispatch) as dispatch:
@@ -116,7 +115,7 @@ def test_other_keys_stay_on_the_batched_route():
 @pytest.mark.parametrize("command", ["FLUSHALL", "WIPE"])
 def test_a_write_of_all_keys_waits(command):
     with Sim(rename_command=("FLUSHDB WIPE",)) as sim:
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         sim.send("c", "INCR counter", "UNSUBSCRIBE", "SET key old").socket.shutdown(0)
         sim.run(0.05)
         second = sim.send("c", command)
@@ -139,7 +138,7 @@ def test_clients_that_update_one_key_and_close_at_once_share_commits(node, end):
 
 def test_a_write_waits_for_a_renamed_one_in_the_backlog():
     with Sim(rename_command=("FLUSHDB WIPE",)) as sim:
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         sim.send("c", "INCR counter", "UNSUBSCRIBE", "WIPE").socket.shutdown(0)
         sim.run(0.05)
         second = sim.send("c", "SET key new")

@@ -2,7 +2,6 @@
 
 import pytest
 
-from respkv.raft.messages import ACK
 from respkv.server.clients.departed import GIVES_UP_AFTER_S
 from tests.sim.cluster import Sim
 
@@ -19,7 +18,7 @@ def sim():
 def send_and_reset(sim, *commands, waits_s=GIVES_UP_AFTER_S + 0.02):
     """Returns the client's ID, and the hold that keeps its first write in flight."""
     with sim.connect("a") as client:
-        client_id, commits = client("CLIENT ID"), sim.hold(ACK)
+        client_id, commits = client("CLIENT ID"), sim.hold_commits()
         client.send(*commands)
         sim.run(waits_s)
     sim.run(0.02)

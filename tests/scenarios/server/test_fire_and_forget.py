@@ -2,7 +2,6 @@
 
 import pytest
 
-from respkv.raft.messages import ACK
 from respkv.shard.protocol.messages import FORWARD
 from tests.scenarios.server.writers import ENDS
 from tests.sim.cluster import Sim
@@ -55,7 +54,7 @@ def test_writes_that_cannot_be_merged_wait_for_as_long_as_the_line_moves(monkeyp
 
 def waiting(sim, *pipelines):
     """Sends each pipeline from a client that closes its side, while an earlier write of `key` cannot commit."""
-    commits, wires = sim.hold(ACK), []
+    commits, wires = sim.hold_commits(), []
     for lines in (["SET key 0"], *pipelines):
         wires.append(sim.send("a", *lines))
         sim.run(0.01)
@@ -142,7 +141,7 @@ def test_a_node_that_is_cut_off_keeps_no_departures():
 @pytest.mark.parametrize("shards", [1, 3])
 def test_a_script_that_is_lost_with_its_leader_takes_no_other_write_along(shards):
     with Sim(shards=shards) as sim:
-        (key,), commits = sim.keys_of_shard(0), sim.hold(ACK)
+        (key,), commits = sim.keys_of_shard(0), sim.hold_commits()
         for line in (f"RPUSH {key} 0", f"RPUSH {key} 1", f"EVAL {PUSH} 1 {key} lost", f"RPUSH {key} 2"):
             sim.send("c", line).socket.shutdown(0)
             sim.run(0.01)

@@ -27,7 +27,7 @@ def test_an_invalidation_does_not_wait_for_a_later_write_to_a_slow_shard(before)
     with Sim(shards=2) as sim:
         (key,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
         client = tracking(sim, "a", key)
-        commits = [sim.hold(ACK, where=lambda message, shard=shard: message[1] == shard) for shard in (0, 1)]
+        commits = [sim.hold_commits(shard) for shard in (0, 1)]
         client.send(*before, f"SET {key} 1")
         sim.run(0.02)
         client.send(f"SET {slow} 1")
@@ -48,7 +48,7 @@ def test_an_invalidation_does_not_wait_for_a_later_write_to_a_slow_shard(before)
 )
 def test_an_invalidation_precedes_whatever_follows_the_first_write(later, replies, pause_s):
     with Sim() as sim:
-        client, commits = tracking(sim, "a", "key"), sim.hold(ACK)
+        client, commits = tracking(sim, "a", "key"), sim.hold_commits()
         for burst in [["INCR key"], later] if pause_s else [["INCR key", *later]]:
             client.send(*burst)
             sim.run(pause_s)
@@ -150,7 +150,7 @@ def test_a_pipelined_read_follows_the_invalidation_of_its_key_and_is_tracked_aga
 )
 def test_a_tracked_read_waits_for_a_write_of_its_key_in_flight(bursts):
     with Sim() as sim:
-        client, commits = tracking(sim, "a", "key"), sim.hold(ACK)
+        client, commits = tracking(sim, "a", "key"), sim.hold_commits()
         for burst in bursts:
             client.send(*burst)
             sim.run(0.01)
@@ -220,7 +220,7 @@ def test_the_invalidation_of_another_clients_write_follows_a_read_in_flight(read
     """The client caches what it reads, and the key is not tracked after the invalidation."""
     with Sim() as sim:
         sim.call("a", "SET key 1")
-        client, (commands, replies), commits = tracking(sim, "a"), READS[read], sim.hold(ACK)
+        client, (commands, replies), commits = tracking(sim, "a"), READS[read], sim.hold_commits()
         sim.send("a", "SCRIPT LOAD return(1)")  # the next commands wait for its entry, and then share one
         sim.run(0.01)
         client.send("INCR count", *commands, "PING")

@@ -2,7 +2,6 @@
 
 import pytest
 
-from respkv.raft.messages import ACK
 from respkv.server.dispatch import fences
 from respkv.shard.protocol.messages import FORWARD
 from tests.scenarios.server.writers import ACROSS_SHARDS, ON_ITS_SHARD, Client
@@ -100,7 +99,7 @@ def test_a_write_in_a_frozen_leaders_socket_is_not_overtaken():
 
 def test_a_leaders_own_entry_is_not_overtaken_on_another_shard():
     with cluster() as sim:
-        client, commits = Client(sim), sim.hold(ACK, where=lambda message: message[1] == 2)
+        client, commits = Client(sim), sim.hold_commits(2)
         assert client.write(["SET {other} {value}"], "old") == "TIMEOUT"
         assert client.write(ON_ITS_SHARD["plain"], "new") == "CLUSTERDOWN"
         commits.release()

@@ -8,7 +8,6 @@ import pytest
 
 from respkv.admin.overview import find_warnings
 from respkv.constants.tunables import Tunables
-from respkv.raft.messages import ACK
 from respkv.shard.protocol.messages import READ
 from tests.sim.cluster import Sim
 
@@ -27,10 +26,6 @@ SECOND = {
 }
 
 
-def hold_commits(sim: Sim, shard: int):
-    return sim.hold(ACK, where=lambda message: message[1] == shard)
-
-
 @pytest.mark.parametrize("options", [{}, GENERAL], ids=["batched", "general"])
 @pytest.mark.parametrize("gap_s", [0, 0.02])
 def test_a_job_exists_before_its_id_is_queued(options, gap_s):
@@ -40,7 +35,7 @@ def test_a_job_exists_before_its_id_is_queued(options, gap_s):
             for second in SECOND.values():
                 keys = {"slow": next(slow_keys), "fast": next(fast_keys)}
                 before, after = ([line.format(**keys) for line in lines] for lines in (first, second))
-                worker, commits = sim.send("b", f"BLPOP {keys['fast']} 0"), hold_commits(sim, 1)
+                worker, commits = sim.send("b", f"BLPOP {keys['fast']} 0"), sim.hold_commits(1)
                 producer = sim.send("c", *before, *([] if gap_s else after))
                 if gap_s:
                     sim.run(gap_s)
@@ -58,7 +53,7 @@ def test_shards_are_independent_without_the_option_and_in_the_cluster_view(setti
         sim.transfer(1, sim.leader(0))
         (fast,), (slow,), name = sim.keys_of_shard(0), sim.keys_of_shard(1), sim.leader(0)
         assert sim.call(name, f"CONFIG SET ordered-pipelines {setting}") == b"OK"
-        hold_commits(sim, 1)
+        sim.hold_commits(1)
         sim.send(name, f"SET {slow} 1", f"SET {fast} 1", cluster_view=cluster_view)
         sim.run(0.05)
         assert sim.call(name, f"GET {fast}") == b"1"

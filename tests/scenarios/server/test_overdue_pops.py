@@ -3,7 +3,6 @@
 import pytest
 
 from respkv.commands.pops import may_pop
-from respkv.raft.messages import ACK
 from respkv.shard.pipeline.batching.overdue import POP_TIMEOUTS
 from respkv.shard.protocol.messages import FORWARD
 from tests.sim.cluster import Sim
@@ -30,7 +29,7 @@ def test_a_pop_that_commits_late_returns_its_element(name, through):
         (lines, expected), (empty,) = POPS[name], sim.keys_of_shard((sim.shard_of("jobs") + 1) % 3)
         sim.call("a", "RPUSH jobs job")
         last = 0 if name in ("across shards", "pipeline") else sim.shard_of("jobs")
-        commits = sim.hold(ACK, where=lambda message: message[1] == last)
+        commits = sim.hold_commits(last)
         worker = sim.send(through, *(line.format(jobs="jobs", empty=empty) for line in lines))
         sim.run(4 * TIMEOUT_S)
         commits.release()
@@ -43,7 +42,7 @@ def test_only_the_clients_that_pop_wait_beyond_the_timeout(through):
     with cluster() as sim:
         sim.call("a", "RPUSH jobs job")
         worker, writer, blocked = (sim.connect(through) for _ in range(3))
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         worker.send("LPOP jobs")
         writer.send("INCR counter")
         blocked.send("BLPOP other 0")
@@ -98,7 +97,7 @@ def test_a_pop_times_out_if_its_node_stays_cut_off(through):
 def test_only_a_pop_waits_beyond_its_timeout(commands, waits):
     with cluster() as sim:
         sim.connect("a").pipeline("SET k 1", "RPUSH l job")
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         client = sim.send("a", *commands.split("|"))
         sim.run(2 * TIMEOUT_S)
         commits.release()

@@ -50,7 +50,7 @@ def test_each_wait_gets_its_own_reply():
 
 def test_a_server_command_does_not_overtake_the_wait():
     with Sim() as sim:
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         client = sim.send("a", "SET a 1", "WAIT 1 0", "SET b 1", "CLIENT SETNAME passed")
         sim.run(0.1)
         assert b"passed" not in sim.call("a", "CLIENT LIST")

@@ -7,7 +7,6 @@ from unittest.mock import patch
 
 import pytest
 
-from respkv.raft.messages import ACK
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.limits.degradation import CONFIRM_S
 from tests.sim.cluster import Sim
@@ -50,7 +49,7 @@ def test_commands_in_flight_do_not_force_the_general_route(through, general):
         subscriber, client = sim.connect("b"), sim.connect(through)
         subscriber("SUBSCRIBE news")
         client("XGROUP CREATE s g $ MKSTREAM")
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         general.reset_mock()
         for burst in (
             ["XADD s 1 f v"],
@@ -126,7 +125,7 @@ def test_a_script_that_waits_for_a_subscriber_does_not_delay_other_writes():
 @pytest.mark.parametrize("command", ["SUBSCRIBE news", "CLIENT TRACKING ON BCAST"])
 def test_a_transaction_subscribes_no_client_that_has_gone(command):
     with Sim() as sim:
-        client, commits = sim.connect("a"), sim.hold(ACK)
+        client, commits = sim.connect("a"), sim.hold_commits()
         client("HELLO 3")
         client.send("MULTI", "SET key value", command, "EXEC")
         sim.run(0.01)

@@ -312,7 +312,7 @@ def test_a_node_that_starts_does_not_deliver_earlier_messages():
 @finds("parts_not_sent_again")
 def test_a_new_link_gets_the_parts_of_a_sequence_in_flight():
     with Sim(shards=2, **NOTIFIES) as sim:
-        subscriber, acks, parts = subscribe(sim, "c"), sim.hold(ACK), sim.record(SEQUENCE_PART, targets="c")
+        subscriber, acks, parts = subscribe(sim, "c"), sim.hold_commits(), sim.record(SEQUENCE_PART, targets="c")
         sim.send("a", announce("1", key=sim.keys_of_shard(0)[0]))
         sim.run_until(lambda: parts)
         sim.reconnect("a", "c")

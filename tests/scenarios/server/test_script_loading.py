@@ -7,7 +7,6 @@ from hashlib import sha1
 import pytest
 
 from respkv.constants.tunables import DEFAULT_TUNABLES
-from respkv.raft.messages import ACK
 from respkv.server.dispatch.script_loader import RETRY_S
 from respkv.server.events.follow_ups import DEFER_REPLY, RELEASE_REPLY
 from respkv.server.limits.disk_space import restriction_for
@@ -17,10 +16,6 @@ from tests.sim.faults.degraded import degrade
 
 SCRIPT = "return redis.call('EXISTS', KEYS[1])"
 SHA = sha1(SCRIPT.encode()).hexdigest()
-
-
-def hold_commits(sim: Sim, shard: int):
-    return sim.hold(ACK, where=lambda message: message[1] == shard)
 
 
 @pytest.mark.slow
@@ -44,7 +39,7 @@ def test_only_the_clients_of_a_new_script_wait_for_the_other_shards():
         (key,) = sim.keys_of_shard(1)
         sim.call("a", f"SET {key} value")
         sim.connect("a")(["EVAL", "return 7", 1, key])
-        commits = hold_commits(sim, 2)
+        commits = sim.hold_commits(2)
         first = sim.send("a", ["EVAL", SCRIPT, 1, key])
         others = [
             sim.send("a", f"STRLEN {key}"),
@@ -96,7 +91,7 @@ def test_an_unavailable_shard_delays_one_script_and_gets_all_when_it_returns(is_
 
 def test_a_held_reply_survives_the_loss_of_the_leader():
     with Sim(shards=3) as sim:
-        hold_commits(sim, 2)
+        sim.hold_commits(2)
         client = sim.send("a", ["EVAL", SCRIPT, 1, *sim.keys_of_shard(1)])
         assert not client.socket.wait(0.2)
         sim.kill("b")

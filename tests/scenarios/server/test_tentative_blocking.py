@@ -6,7 +6,6 @@ import socket
 import pytest
 
 from respkv.control.migration.messages import CLOSE_GATE
-from respkv.raft.messages import ACK
 from respkv.server.dispatch.blocking import BlockedCall
 from respkv.shard.protocol.messages import FORWARD, FORWARDED
 from tests.sim.cluster import Sim
@@ -76,7 +75,7 @@ def test_a_worker_can_be_unblocked_before_it_is_queued(reason, outcome):
 def test_no_reply_takes_the_place_of_a_pop_that_was_undone():
     with Sim() as sim:
         sim.connect("a").pipeline("RPUSH jobs 1", "RPUSH other 2")
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         worker = sim.send("b", "INCR n", "BRPOP jobs 0", "BLMOVE other mine LEFT LEFT 0")
         sim.run(0.05)
         worker.socket.shutdown(socket.SHUT_WR)
@@ -133,7 +132,7 @@ def test_a_worker_that_has_lost_its_permission_meanwhile_does_not_wait():
 
 def test_a_worker_that_has_left_meanwhile_gets_no_job_and_runs_nothing_further():
     with Sim() as sim:
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         worker = sim.send("b", "INCR before", "BRPOP jobs 0", "INCR after")
         sim.run(0.05)
         worker.socket.close()

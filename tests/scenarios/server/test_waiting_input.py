@@ -3,7 +3,6 @@
 import pytest
 
 from respkv.constants.tunables import Tunables
-from respkv.raft.messages import ACK
 from respkv.server.clients.flow_control import READ_AHEAD_BYTES
 from respkv.server.limits import client_limits
 from respkv.server.limits.read_ahead import STALLED_S
@@ -118,7 +117,7 @@ def test_a_client_that_has_not_logged_in_gets_no_larger_allowance():
 
 def behind_a_stalled_write(sim, padding):
     """Returns the hold on commits, and a client whose write of `order` waits, before `padding` further commands."""
-    commits, old = sim.hold(ACK), sim.connect("a")
+    commits, old = sim.hold_commits(), sim.connect("a")
     for command in ("SET other 1", "UNSUBSCRIBE", "SET order pending"):
         old.send(command)
         sim.run(0.01)
@@ -153,7 +152,7 @@ def test_a_client_that_half_closes_behind_much_input_gets_all_replies():
 
 def test_a_client_without_replies_loses_nothing_behind_much_input():
     with Sim() as sim:
-        commits, client = sim.hold(ACK), sim.send("a", "CLIENT REPLY OFF")
+        commits, client = sim.hold_commits(), sim.send("a", "CLIENT REPLY OFF")
         send_singly(client, f"RPUSH jobs {VALUE}", 30)
         client.socket.close_quietly()
         sim.run(0.3)
@@ -167,7 +166,7 @@ def test_a_stall_does_not_stop_a_client_whose_few_replies_are_unread():
         client = sim.connect("a")
         client.socket.stop_reading()
         client.send("PING")
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         send_singly(client, f"RPUSH jobs {VALUE}", 30)
         sim.run(0.3)
         commits.release()

@@ -2,7 +2,6 @@
 
 import pytest
 
-from respkv.raft.messages import ACK
 from respkv.server.dispatch import windows
 from respkv.shard.protocol.messages import FORWARD
 from tests.sim.cluster import Sim
@@ -72,7 +71,7 @@ def test_departures_that_wait_for_each_others_fences_are_dropped_under_overload(
 @pytest.mark.slow
 def test_pipelines_that_are_left_during_a_failure_still_run_before_later_writes():
     with Sim() as sim:
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         clients = [sim.send("a", *PIPELINE) for _ in range(60)]
         sim.run(0.01)
         assert len(sim["a"].server.windows.waiting) > 50
@@ -99,7 +98,7 @@ def test_a_stalled_shard_delays_no_pipeline_of_another_and_fails_its_own_in_time
 
 def test_reads_do_not_wait_behind_stalled_writes():
     with Sim(read_mode="lease") as sim:
-        sim.hold(ACK)
+        sim.hold_commits()
         for _ in range(5):
             sim.send("a", *PIPELINE)
         sim.run(0.01)
@@ -120,7 +119,7 @@ def test_a_short_pipeline_does_not_wait_for_the_end_of_long_ones():
 
 def test_a_long_pipeline_that_is_closed_before_it_starts_overwrites_nothing():
     with Sim() as sim:
-        commits = sim.hold(ACK)
+        commits = sim.hold_commits()
         sim.send("a", *PIPELINE * 3)
         sim.run(0.01)
         old = sim.send("a", "SET order pending", *PIPELINE)

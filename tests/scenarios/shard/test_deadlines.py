@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from respkv.raft.messages import ACK, APPEND
+from respkv.raft.messages import APPEND
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.forwarding.forward_server import Forwarded
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S
@@ -52,7 +52,7 @@ def test_a_write_that_waits_for_a_leader_is_applied_when_there_is_one(sim):
 
 
 def test_a_proposal_without_a_majority_times_out_and_may_still_be_applied(sim):
-    acks = sim.hold(ACK)
+    acks = sim.hold_commits()
     clients = [append(sim, "a", "x"), sim.send("a", "SET plain y")]
     sim.run(0.05)
     sim.isolate("a", notice=True)
@@ -135,7 +135,7 @@ def announce_snapshot(sim, name):
 
 def test_a_snapshot_ends_in_flight_batches_with_an_unknown_outcome():
     with Sim() as sim:
-        acks = sim.hold(ACK)
+        acks = sim.hold_commits()
         own = append(sim, "a", "1")
         sim.run(0.02)
         sim.isolate("a", notice=True)
@@ -152,7 +152,7 @@ def test_a_snapshot_ends_in_flight_batches_with_an_unknown_outcome():
 
 
 def test_a_snapshot_ends_local_proposals_while_forwarded_batches_await_the_leader(sim):
-    acks = sim.hold(ACK)
+    acks = sim.hold_commits()
     proposed, forwarded = append(sim, "a", "1"), append(sim, "b", "2")
     sim.run(0.02)
     announce_snapshot(sim, "b")
@@ -169,7 +169,7 @@ def test_a_snapshot_ends_local_proposals_while_forwarded_batches_await_the_leade
 
 def test_a_leader_that_lost_its_state_does_not_respond_to_forwarding_replicas(sim):
     """Those nodes find the outcome in their own logs, as after a leader crash, so their clients see no error."""
-    acks = sim.hold(ACK)
+    acks = sim.hold_commits()
     own, forwarded = sim.send("a", "SET log 1"), sim.send("b", "SET log 2")
     sim.run(0.02)
     assert len(sim.handle("a").inflight.proposals) == 2

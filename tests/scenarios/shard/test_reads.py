@@ -86,7 +86,7 @@ def test_a_read_does_not_overtake_a_waiting_read():
 
 @both_read_modes
 def test_a_missing_file_descriptor_fails_only_the_read_of_the_large_value(read_mode, monkeypatch):
-    def refuse(_args):
+    def refuse(_args, **_options):
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     with Sim(read_mode=read_mode) as sim:

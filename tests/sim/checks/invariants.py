@@ -9,7 +9,7 @@
 - State machine safety: all replicas apply the same entries in the same order, each exactly once.
 - Leader completeness: a new leader has every entry that was applied anywhere before.
 - Lease exclusivity: while a lease is valid in true time, there is no other lease, no leader of a later term, and no
-  replica that has applied more than the holder.
+  replica that has applied more than the holder has applied or vouched for.
 - A log never ends before the applied index.
 - A follower has its match index on disk, unless it knows of a later term.
 - A shard's time advances at the rate of real clocks whatever they read, and one wrong wall clock cannot move it.
@@ -114,7 +114,7 @@ class InvariantChecker:
         self.applied_max[shard] = max(self.applied_max[shard], index)
         for holder in self._lease_holders(shard):
             self._checks[Check.LEASE_HOLDER_CURRENT] += holder is not replica
-            if holder is not replica and index > holder.group.applied:
+            if holder is not replica and index > max(holder.group.applied, self._world.freshness.vouched_by(holder)):
                 raise Broken(
                     f"shard {shard}: {replica.node} applies {index}, {holder.node} has a lease and only"
                     f" {holder.group.applied}"

@@ -88,12 +88,12 @@ def _is_served(world: World, shard: int, name: str, victim: SimNode) -> bool:
         return True
     if leader is None or leader.node == victim.name:
         return False
-    was_prepared = leader.machine.locks.are_held
+    was_prepared = leader.machine.locks.has_intent
     if is_written(world, name, b"SET", [shard]):
         world.checks[Check.DEGRADED_WRITES] += 1
         return True
     # Only shard 0 can report the outcome of a round.
-    is_stuck = was_prepared and leader.machine.locks.are_held and not _has_healthy_majority(world, 0, victim)
+    is_stuck = was_prepared and leader.machine.locks.has_intent and not _has_healthy_majority(world, 0, victim)
     return grant("no write (prepared, and shard 0 has no healthy majority)", is_stuck)
 
 

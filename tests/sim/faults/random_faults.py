@@ -176,6 +176,13 @@ def _stalled_link(world: World, rng: random.Random) -> None:
         world.network.stall(pair[1], pair[0], rng.uniform(0.5, 3.0))
 
 
+def _late_acks(world: World, rng: random.Random) -> None:
+    """Delays the acknowledgements to every leader, for less than an election timeout."""
+    for node in world.up():
+        if any(replica.group.leader for replica in node.replicas.values()):
+            world.network.late_acks[node.name] = world.now + rng.uniform(0.5, 3.0), rng.choice((0.01, 0.04, 0.1))
+
+
 def _heal(world: World, rng: random.Random) -> None:
     world.network.heal()
 
@@ -291,6 +298,7 @@ _NETWORK_FAULTS: dict[str, Fault] = {
     "flaky link": _flaky_link,
     "slow link": _slow_link,
     "stalled link": _stalled_link,
+    "late acks": _late_acks,
     "isolated leader": _isolated_leader,
     "leader in a minority": _leader_in_a_minority,
     "half-deaf leader": _half_deaf_leader,

@@ -44,6 +44,7 @@ from tests.sim.mutations import (  # noqa: F401 - they register bugs
     search,
     spool,
     unlogged,
+    vouching,
 )
 from tests.sim.mutations.planting import MUTATIONS
 from tests.sim.simulation import Result, run

@@ -133,7 +133,7 @@ def keyless_read_ignores_locks(replace: Replace) -> None:
 
 @mutation("a prepared FLUSHALL locks no keys")
 def flush_locks_nothing(replace: Replace) -> None:
-    replace(Locks, "covers", lambda self, key: key in self.intent.writes.keys)
+    replace(Locks, "_intent_covers", lambda self, key: key in self.intent.writes.keys)
 
 
 @mutation("a round locks the keys of the previous one")

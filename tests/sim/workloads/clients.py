@@ -66,7 +66,7 @@ class Client:
         self._receives_at = self._arrives_at = 0.0
         self._is_half_closed = False
         self._watch_times = (0.0, 0.0)  # when the key was watched, and when the transaction was sent
-        self._required = Indexes({}, ())  # what the replies to `waiting` must reflect
+        self._required = Indexes({}, (), {})  # what the replies to `waiting` must reflect
         self._epoch = 0
         self._connection: Connection | None = None
         self._reader = hiredis.Reader()

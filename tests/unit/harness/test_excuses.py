@@ -235,10 +235,10 @@ def test_a_failed_write_needs_a_healthy_leader_whose_round_waits_for_shard_0(
 ):
     """Node `a` is degraded. `prepared` is the state of shard 1 before and after the write, which fails."""
     world = World(0, Parameters(shards=2), tmp_path)
-    locks = SimpleNamespace(are_held=prepared[0])
+    locks = SimpleNamespace(has_intent=prepared[0])
     world.leader_of = lambda _shard: SimpleNamespace(node=leader, machine=SimpleNamespace(locks=locks))
     monkeypatch.setattr(degraded, "_has_healthy_majority", lambda _world, shard, _victim: shard or has_majority)
-    monkeypatch.setattr(degraded, "is_written", lambda *_: setattr(locks, "are_held", prepared[1]))
+    monkeypatch.setattr(degraded, "is_written", lambda *_: setattr(locks, "has_intent", prepared[1]))
     assert degraded._is_served(world, 1, "c", world.nodes["a"]) == is_excused
     assert world.excuses.counts.total() == is_excused
 

@@ -149,6 +149,9 @@ class WorldNode:
     def may_apply(self, index: int) -> bool:
         return True
 
+    def leader_synced(self) -> None:
+        pass
+
     def members_changed(self) -> None:
         pass
 

@@ -17,6 +17,7 @@ def test_a_decoded_entry_is_reused_only_for_the_same_command() -> None:
         MagicMock(writer=machine),
         inflight,
         MagicMock(),
+        is_vouched=lambda *_: False,
         leads=lambda: False,
         wake=MagicMock(),
         offload=MagicMock(),

@@ -181,7 +181,7 @@ def test_a_caller_is_done_when_its_last_batch_is() -> None:
     assert waiter.got[-1] == "done"
     waiter = Waiter()
     waiter.pending = 1
-    Read(waiter, "", 5, [b"GET"], 0.0, 1.0, slot_epoch=0, ticket=0.0).answer(b"v")
+    Read(waiter, "", 5, [b"GET"], 0.0, 1.0, slot_epoch=0, ticket=0.0, vouched=0).answer(b"v")
     assert waiter.got == [(5, b"v"), "done"]
 
 

@@ -43,7 +43,7 @@ class Node(NonReplica):
             lease_until=0.0,
             configuration=Configuration(voters=dict.fromkeys(voters, "")),
             elections=SimpleNamespace(transferred_term=-1),
-            follower=SimpleNamespace(is_behind=False),
+            follower=SimpleNamespace(is_behind=False, vouched=(0, 0), is_vouched=lambda *_: False),
         )
         machine = MagicMock(applied=1)
         machine.wait_queues.known_from = 1

@@ -54,7 +54,7 @@ def test_every_kind_of_message_has_a_schema() -> None:
         return {value for name, value in vars(module).items() if name.isupper() and type(value) is int}
 
     assert kinds(messages) == set(raft_validation.SHAPES)
-    assert {kind for kind in kinds(shard_messages) if 20 <= kind < 30 or 85 <= kind < 90} == set(shard_messages.SHAPES)
+    assert {kind for kind in kinds(shard_messages) if 19 <= kind < 30 or 85 <= kind < 90} == set(shard_messages.SHAPES)
 
 
 GOOD = [

@@ -44,6 +44,7 @@ def test_operations_keep_the_released_encoding(operation: Block | Withdraw, args
         (messages.ForwardLarge(1, 7, 3, b"runs", [b"body"], 5), [24, 1, 7, 3, b"runs", [b"body"], 5]),
         (messages.Delayed(1, 7, 100), [25, 1, 7, 100]),
         (messages.MayOvertake(1, 7, [5, 6]), [89, 1, 7, [5, 6]]),
+        (messages.Vouch(1, 7, 5), [19, 1, 7, 5]),
         (messages.ClientServed(1, 7, b"v"), [26, 1, 7, b"v"]),
     ],
 )

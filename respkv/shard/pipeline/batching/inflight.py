@@ -65,8 +65,8 @@ Exceptions to the retry:
 Sometimes a batch whose replies are in the local log still waits for the response (state RESPONSE), and uses the logged
 replies only if that is lost:
 
-- It has a script, or writes cause invalidations or keyspace events. The leader sends messages about these before its
-  response, and the client must not get its reply first. A log entry can overtake them.
+- It has a script that the leader has not vouched for, or writes cause invalidations or keyspace events. The leader
+  sends messages about these before its response, and the reply must follow them. A log entry can overtake them.
 - An earlier batch of one of its clients waits in that state, and replies must keep their order.
 - The log omits a large reply (`respkv.shard.pipeline.leading.logged_replies`).
 """
@@ -454,17 +454,18 @@ class InFlightBatches:
         forward.awaiting = Awaiting.QUERY  # as after a broken link, no other response will come
         return True
 
-    def complete_forwarded(self, request: int, encoded: bytes) -> None:
+    def complete_forwarded(self, request: int, encoded: bytes, is_vouched: bool = False) -> None:
         """Completes the forwarded batch number `request`, whose entry was applied and holds the `encoded` replies.
 
-        If its replies are not all in the entry, or must not overtake the leader's response, it waits for that.
+        If its replies are not all in the entry, or must not overtake the leader's response, it waits for that. If the
+        entry `is_vouched`, the leader has no messages of its scripts left to send.
         """
         forward = self.forwards[request]
         replies = decode_replies(encoded, len(forward.batch.sinks))
         if (
             replies is None
             or (forward.expects_response and has_omitted_reply(encoded))
-            or (forward.awaiting is Awaiting.RESPONSE_OR_LOG and self._needs_response(forward.batch))
+            or (forward.awaiting is Awaiting.RESPONSE_OR_LOG and self._needs_response(forward.batch, is_vouched))
         ):
             forward.logged_replies = replies
             self._overtake_earlier(forward)
@@ -487,8 +488,10 @@ class InFlightBatches:
                 self._wake()
         self.complete(batch, replies)
 
-    def _needs_response(self, batch: ClientBatch) -> bool:
-        return self._follows_response(batch) or self._is_observed() or any(map(runs_scripts, batch.commands))
+    def _needs_response(self, batch: ClientBatch, is_vouched: bool) -> bool:
+        if self._follows_response(batch) or self._is_observed():
+            return True
+        return not is_vouched and any(map(runs_scripts, batch.commands))
 
     def _follows_response(self, batch: ClientBatch) -> bool:
         """Whether an earlier batch of one of its clients awaits its response. A client's batches complete in order."""

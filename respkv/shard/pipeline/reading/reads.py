@@ -1,8 +1,9 @@
 """Holds the reads of one shard that cannot be answered immediately.
 
 A read waits for the lease, for a majority to confirm this node's leadership (ReadIndex), for a remote leader's
-response, or for its data to be fetched from disk. A read of a collection that an entry in flight changes waits until
-that entry is applied, or until the next execution begins. At its deadline a read gets `-CLUSTERDOWN`.
+response, for a lock (`respkv.shard.state.locks`), or for its data to be fetched from disk. A read of a collection that
+an entry in flight changes waits until that entry is applied, or until the next execution begins. At its deadline a read
+gets `-CLUSTERDOWN`.
 
 A read must not see later writes of its own client. So pending reads join the batch of writes that is about to be
 proposed, and a batch that is forwarded to the leader includes the pending reads of its clients. A read that waits
@@ -217,7 +218,8 @@ class Reads:
     def _read(self, caller: Caller, token: int, args: list[bytes], is_confirmed: bool = False) -> Read:
         batcher, now, sender = self._batcher, self._batcher.now(), caller.sender_of(token)
         ticket = NEVER if is_confirmed else self._leadership.ticket
-        return Read(caller, sender, token, args, now, now + batcher.timeout_s, batcher.slot_epoch, ticket)
+        vouched = 0 if self._state.reader is None else self._state.reader.locks.vouched
+        return Read(caller, sender, token, args, now, now + batcher.timeout_s, batcher.slot_epoch, ticket, vouched)
 
     def wait(
         self, caller: Caller, token: int, args: list[bytes], slot_epoch: int | None = None, is_confirmed: bool = False
@@ -247,18 +249,20 @@ class Reads:
 
     def _answer(self, read: Read, machine: Machine, *, has_waited: bool = True) -> ReadResult:
         """Tries to answer a read from the applied state. A large value is read in pieces."""
+        is_due = read.vouched <= machine.applied
         try:
             value: Any = NO_SHORTCUT
-            with suppress(RespError):  # the executor also counts the lookups of a failed command
+            # The executor also counts the lookups of a failed command, and the shortcuts take no read for due.
+            with suppress(RespError, ChangeInFlight):
                 value = read_by_shortcut(
                     self._state, read.args, self._batcher.now(), only_get=self._budget.is_contended
                 )
             if value is not NO_SHORTCUT:
                 read.answer(value)
-            elif (large := machine.large_value(read.args)) is not None:
+            elif (large := machine.large_value(read.args, is_due=is_due)) is not None:
                 self._start(read, large)
             else:
-                execute = partial(machine.read, read.args)
+                execute = partial(machine.read, read.args, is_due=is_due)
                 read.answer(self._measure(read.caller, read.token, read.args, execute, has_waited=has_waited))
         except ChangeInFlight:
             read.deferred_at = machine.applied
@@ -440,10 +444,11 @@ class Reads:
     def as_batches(self, group: Group) -> list[ClientBatch]:
         """Removes the waiting reads and returns them as batches, to be executed before the next entry's writes.
 
-        The reads of `cold_senders` keep waiting. So do those of a sender that has only unconfirmed reads and no writes.
+        The reads of `cold_senders` keep waiting. So do those of a sender without writes whose reads are all
+        unconfirmed or not due, because they can be answered before the next entry commits.
         """
         reads, confirmed = self.waiting, self.confirmations.first_unconfirmed(group)
-        joining = {read.sender for read in reads if read.ticket < confirmed}
+        joining = {read.sender for read in reads if read.ticket < confirmed and read.vouched <= group.applied}
         joining.update(*(batch.senders for batch in self._inflight.queue))
         joining -= self.cold_senders()
         self.waiting = [read for read in reads if read.sender not in joining]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.raft.messages import ACK
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 from tests.sim.network import Hold, raft
@@ -84,7 +83,7 @@ def queue_scan_of_two_shards(sim: Sim, target: int) -> SimWire:
 def test_an_exec_that_has_parts_to_submit_delays_the_handover():
     with Sim(shards=3) as sim:
         client = queue_scan_of_two_shards(sim, target=0)
-        acks = sim.hold(ACK, where=lambda message: message[1] == 2)
+        acks = sim.hold_commits(2)
         client.send("EXEC")
         run_handover_until(sim, "gate_closed")
         sim.run(2 * STEP_S)

@@ -114,7 +114,7 @@ def inspect(machine: Machine) -> Recovered:
     assert machine.slot_epoch == machine.db.slot_record.epoch
     moved = [machine.read(command.split(), stale=True) for command in READS]
     moved += [machine.read(sent_by(3, b"", [b"GET", b"g"]), stale=True), machine.engine.bucket_size(TIMERS_BUCKET)]
-    return Recovered(machine.db.slot_record, machine.locks.are_held, moved, machine.read([b"GET", b"s"], stale=True))
+    return Recovered(machine.db.slot_record, machine.locks.has_intent, moved, machine.read([b"GET", b"s"], stale=True))
 
 
 @pytest.mark.campaign
