@@ -184,8 +184,6 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     placement_tenure_min_s: float = 3.0
     """A leader keeps its role for at least this long."""
 
-    cross_shard_settle_overdue_s: float = 2.0
-    """A shard that has been prepared for this long is stalled, or its round is very large."""
     cross_shard_copy_bytes_max: int = 64 << 20
     """The limit on the values that one command may copy from other shards."""
 

@@ -31,7 +31,6 @@ LONG_TIMEOUTS = {
     "tracking_ready_timeout_s": 20.0,
     "tracking_silence_s": 20.0,
     "acks_timeout_s": 20.0,
-    "cross_shard_settle_overdue_s": 20.0,
 }
 
 

@@ -1,69 +1,76 @@
-"""Delays the commands that inspect this node's replicas, such as INFO keyspace, so that they see acknowledged writes.
+"""Delays the commands that inspect this node's replicas, such as INFO keyspace, until those are up to date.
 
-Unlike reads, they ask no leader and must work without one. They wait for what this node knows of:
-
-- A leader applies the entries that it had vouched for when the command arrived, and its part of a committed round.
-- A follower applies the entries that were in its log then.
+The node asks each shard's leader for its applied index, with a read that waits like one of all keys, and then waits
+until its own replica has applied as much. These commands are also used to diagnose a failure, so they skip a replica
+that follows no leader, and wait for at most `TIMEOUT_S`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from math import inf
+from typing import Any, Final
 
-from respkv.raft.group import Group
+from respkv.admin.client_name import CLIENT_NAME
 from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.stale_reads import serves_stale_reads
+from respkv.server.session.request import Request
 from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.cross_shard import STAMPED_OP
+from respkv.shard.protocol.operations import barrier_read
+from respkv.shard.protocol.transaction import exec_args
 from respkv.system.clock import Clock
 
 RECHECK_S: Final = 0.001
+TIMEOUT_S: Final = 2.0
 _KEYSPACE_SECTIONS: Final = frozenset((b"keyspace", b"default", b"all", b"everything"))
 
 
-def _inspects_keys(call: Call) -> bool:
-    """For a command that `inspects_replicas`. Health checks ask INFO for other sections, and must not wait."""
-    sections = call.args[1:] if call.spec.name == "info" else ()
+def _inspects_keys(request: Request) -> bool:
+    """Health checks ask INFO for other sections, and must not wait."""
+    if not request.spec.routing.inspects_replicas:
+        return False
+    sections = request.args[1:] if request.spec.name == "info" else ()
     return not sections or not _KEYSPACE_SECTIONS.isdisjoint(map(bytes.lower, sections))
 
 
-def _last_acknowledged(handle: ShardHandle, group: Group) -> int:
-    """Returns the last local entry that a client may have had its reply for, or 0 if no commit can be expected."""
-    if group.leader and handle.state.writer is not None:
-        return handle.state.writer.locks.vouched
-    return group.log.last_index if serves_stale_reads(handle.leadership) else 0
+def _can_catch_up(handle: ShardHandle) -> bool:
+    return handle.leadership.leads or serves_stale_reads(handle.leadership)
 
 
-class Inspections:
-    """`is_about_to_apply` returns whether a shard that this node leads has yet to apply a committed round."""
+class _Wait:
+    """The index that each local replica must apply. It is infinite until the leader has replied."""
 
-    def __init__(self, handles: Sequence[ShardHandle], is_about_to_apply: Callable[[], bool], clock: Clock) -> None:
-        self._handles = handles
-        self._is_about_to_apply = is_about_to_apply
-        self._now = clock.now
+    def __init__(self, handles: Sequence[ShardHandle], clock: Clock) -> None:
+        self._now, self._deadline = clock.now, clock.now() + TIMEOUT_S
+        self._indexes = dict.fromkeys(filter(_can_catch_up, handles), inf)
+        for handle in self._indexes:
+            handle.query(exec_args([], [barrier_read()], STAMPED_OP), partial(self._on_reply, handle))
 
-    def hold(self, call: Call) -> bool:
-        """Pauses the client and returns True if the command must wait. It is dispatched again shortly."""
-        if not _inspects_keys(call):
-            return False
-        session = call.session
-        is_behind, session.is_behind = session.is_behind or self._begin(), None
-        if not (is_behind() or self._is_about_to_apply()):
-            return False
-        session.is_behind = is_behind  # later entries must not prolong the wait
-        call.connection.flow.pause(HELD)
-        asyncio.get_running_loop().call_later(RECHECK_S, call.connection.resume, HELD)
-        return True
+    def _on_reply(self, handle: ShardHandle, stamped: Any) -> None:
+        self._indexes[handle] = stamped[0] if type(stamped) is list else -1
 
-    def _begin(self) -> Callable[[], bool]:
-        groups = ((handle, handle.leadership.group) for handle in self._handles)
-        indexes = {group: _last_acknowledged(handle, group) for handle, group in groups if group is not None}
-        return partial(self._is_behind, indexes, self._now())
+    def is_behind(self) -> bool:
+        behind = (handle for handle, index in self._indexes.items() if handle.leadership.applied < index)
+        return self._now() < self._deadline and any(map(_can_catch_up, behind))
 
-    def _is_behind(self, indexes: dict[Group, int], since: float) -> bool:
-        """An entry that is not applied within an election timeout may never be."""
-        waited_s = self._now() - since
-        return any(group.applied < index and waited_s < group.timing.election_min for group, index in indexes.items())
+
+def hold_inspection(call: Call, handles: Sequence[ShardHandle], clock: Clock) -> bool:
+    """Pauses the client and returns True if a command, or an EXEC, must wait. It is dispatched again shortly."""
+    session = call.session
+    requests: Sequence[Request] = [call]
+    if session.transaction is not None:
+        requests = session.transaction.requests if call.spec.routing.runs_transaction else ()
+    # The tools show each replica as it is, and a client that has not logged in gets only an error.
+    if not any(map(_inspects_keys, requests)) or session.name == CLIENT_NAME.encode() or not session.authenticated:
+        return False
+    is_behind, session.is_behind = session.is_behind or _Wait(handles, clock).is_behind, None
+    if not is_behind():
+        return False
+    session.is_behind = is_behind
+    call.connection.flow.pause(HELD)
+    asyncio.get_running_loop().call_later(RECHECK_S, call.connection.resume, HELD)
+    return True

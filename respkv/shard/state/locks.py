@@ -3,8 +3,8 @@
 - A shard that has prepared a cross-shard transaction stores an intent. Other shards may have applied their part
   already, so its keys are locked until the round is settled. A flush or a handover of slots locks all keys.
 - A follower may have acknowledged the entries that its leader has vouched for
-  (`respkv.shard.pipeline.leading.vouching`), so their keys are locked until the leader has applied them. A read is
-  *due* once those are applied that were vouched for when it arrived. Later ones are concurrent with it.
+  (`respkv.shard.pipeline.leading.vouching`), so their keys are locked until the leader has applied them. A read
+  `skips_vouched` once those are applied that were vouched for when it arrived. Later ones are concurrent with it.
 
 A read that names no keys waits for every lock. `ChangeInFlight` tells the caller to repeat it later.
 """
@@ -110,14 +110,14 @@ class Locks:
         """Whether the intent changes the shard's slots, whose new owner may be accepting writes already."""
         return SLOT_RECORD_KEY in written
 
-    def check_keys(self, keys: Iterable[bytes], *, is_due: bool = False) -> None:
+    def check_keys(self, keys: Iterable[bytes], *, skips_vouched: bool = False) -> None:
         """Raises `ChangeInFlight` if a read of the stored keys `keys` must wait."""
-        if (self.has_intent or not is_due) and any(map(self.covers, keys)):
+        if (self.has_intent or not skips_vouched) and any(map(self.covers, keys)):
             raise ChangeInFlight
 
-    def check(self, args: list[bytes], *, is_due: bool = False) -> None:
+    def check(self, args: list[bytes], *, skips_vouched: bool = False) -> None:
         """Raises `ChangeInFlight` if the read `args` must wait. Requires `are_held`."""
-        if self.has_intent or not is_due:
+        if self.has_intent or not skips_vouched:
             if not uses_only_named_keys(args):
                 raise ChangeInFlight
             self.check_keys(keys_of(args))

@@ -87,7 +87,8 @@ class RecentWrites:
         """Executes a `STAMPED_OP`, whose commands `read` executes."""
         index, since = db.wait_for_engine().applied, transaction_of(args).since
         reply: list[Reply] = [index, db.now_ms, read(args, db)]
-        if 0 <= since <= index and self.are_unchanged(db, list(keys_of(args)), since, 0):
+        # `since` may exceed `index` by vouched entries. Those write none of the keys, or the read would have waited.
+        if since >= 0 and self.are_unchanged(db, list(keys_of(args)), since, 0):
             reply.append(1)
         return reply
 

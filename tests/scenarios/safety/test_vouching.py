@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from respkv.constants.tunables import Tunables
-from respkv.raft.messages import ACK, APPEND
+from respkv.raft.messages import ACK, APPEND, PREVOTE
 from respkv.shard.protocol.messages import FORWARDED, VOUCH
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
@@ -207,8 +207,9 @@ def test_a_search_query_shows_it():
         assert [reader.reply() for reader in readers] == [[1, b"item"]] * 2
 
 
+@finds("keyless_read_ignores_vouches")
 def test_a_backup_has_it():
-    with Sim(tunables=FIXED_LEADERS) as sim:
+    with Sim(read_mode="lease", tunables=FIXED_LEADERS) as sim:
         engine, indexes = sim.replica("a").engine, []
         take = engine.snapshot
         engine.snapshot = lambda: indexes.append(engine.applied) or take()
@@ -236,19 +237,45 @@ def test_info_counts_it_on_every_node_and_health_checks_do_not_wait():
         assert slot.reply() == 1
 
 
+@finds("inspections_do_not_wait", "keyless_read_ignores_vouches")
+def test_info_counts_it_on_a_follower_that_lacks_the_entry_and_in_a_transaction():
+    with Sim(read_mode="lease", tunables=FIXED_LEADERS) as sim, sim.connect("a") as queued:
+        queued.pipeline("MULTI", "INFO keyspace")
+        with unreported_commits(sim):
+            sim.call("b", "SET key new")
+            queued.send("EXEC")
+            behind = sim.send("c", "INFO keyspace")
+        assert b"db0:keys=1," in queued.reply()[0]
+        assert b"db0:keys=1," in behind.reply()
+
+
+@finds("inspections_do_not_wait")
+def test_info_counts_it_on_a_new_leader():
+    with Sim(tunables=FIXED_LEADERS) as sim:
+        acks = sim.hold(ACK)
+        sim.call("b", "SET key new")
+        sim.run(0.01)
+        sim.kill("a")
+        sim.hold(PREVOTE, sources="b")
+        sim.run_until(lambda: sim.replica("c").group.leader)
+        count = sim.send("c", "INFO keyspace")
+        sim.run(0.02)
+        acks.release()
+        assert b"db0:keys=1," in count.reply()
+
+
 @pytest.mark.parametrize("name", "ab")
 def test_info_follows_the_writes_of_its_pipeline(name):
     with Sim(tunables=FIXED_LEADERS) as sim:
         assert b"db0:keys=2," in sim.send(name, "SET a 1", "INCR b", "INFO keyspace").replies(3)[2]
 
 
-def test_info_is_answered_if_the_entries_never_commit():
+def test_info_is_answered_without_a_majority():
     with Sim(nodes=5, replicas=5, tunables=FIXED_LEADERS) as sim:
-        sim.hold(APPEND, targets="cde", where=lambda append: append[7])
-        sim.send("a", "SET key new")
-        sim.run(0.02)
-        assert b"db0" not in sim.call("b", "INFO keyspace")
-        assert sim.replica("b").group.applied < sim.replica("b").group.log.last_index
+        sim.call("a", "SET key new")
+        sim.run(0.2)
+        sim.kill("cde")
+        assert all(b"db0:keys=1," in sim.call(name, "INFO keyspace") for name in "ab")
 
 
 @finds("follower_reads_ignored")
@@ -289,7 +316,7 @@ def test_it_aborts_the_transaction_of_a_client_that_watches_its_key(name, queued
 
 @pytest.mark.parametrize("read", ["MGET a b c d", "EXISTS a b c d", "DBSIZE", "KEYS *", "SUNION a b c d"])
 def test_a_read_across_shards_shows_it(read):
-    with Sim(shards=3, tunables=FIXED_LEADERS) as sim:
+    with Sim(shards=3, read_mode="lease", tunables=FIXED_LEADERS) as sim:
         for key in "abcd":
             before, acks = sim.call("a", read), sim.hold(ACK)
             (writer, *_) = (name for name in "abc" if name != sim.leader(sim.shard_of(key)))
@@ -297,7 +324,20 @@ def test_a_read_across_shards_shows_it(read):
             readers = [sim.send(name, read) for name in "abc"]
             sim.run(0.05)
             acks.release()
-            assert before not in [reader.reply() for reader in readers]
+            replies = [reader.reply() for reader in readers]
+            assert replies == [sim.call("a", read)] * 3
+            assert replies[0] != before
+
+
+def test_a_read_of_other_keys_across_shards_takes_one_round_trip_meanwhile():
+    with Sim(shards=2, tunables=FIXED_LEADERS) as sim:
+        sim.transfer(1, "a")
+        (first, written), (second,) = sim.keys_of_shard(0, 2), sim.keys_of_shard(1)
+        sim.run(0.5)
+        last = sim.replica("a").group.log.last_index
+        sim.hold(ACK, where=lambda ack: ack[1] == 0 and ack[3] > last + 1)
+        sim.call("b", f"SET {written} 1")
+        assert round_trips(sim, "b", f"MGET {first} {second}") == 1
 
 
 @finds("earlier_entries_not_locked")
@@ -371,6 +411,26 @@ def test_two_of_five_replicas_commit_nothing():
         sim.run(0.05)
         entries.release()
         assert writer.reply() == 1
+
+
+@finds("vouch_during_reconfiguration")
+def test_the_leader_does_not_vouch_before_its_configuration_is_committed():
+    with Sim(tunables=FIXED_LEADERS) as sim:
+        group = sim.replica("a").group
+        assert group.may_vouch_to("b")
+        sim.hold_commits()
+        sim.act("a", lambda: group.propose_configuration(group.configuration))
+        assert not group.may_vouch_to("b")
+
+
+@finds("vouch_before_own_entry")
+def test_a_new_leader_does_not_vouch_before_it_has_committed_an_entry():
+    with Sim(tunables=FIXED_LEADERS) as sim:
+        sim.hold_commits()
+        sim.kill("a")
+        sim.hold(PREVOTE, sources="b")
+        sim.run_until(lambda: sim.replica("c").group.leader)
+        assert not sim.replica("c").group.may_vouch_to("b")
 
 
 def test_a_write_survives_a_leader_that_never_learned_of_its_commit():
@@ -450,12 +510,14 @@ def test_a_vouch_commits_only_entries_that_match_the_log_of_its_leader():
 
 
 @finds("vouch_for_other_effects")
-def test_the_leader_does_not_vouch_for_messages_or_flushes():
+def test_the_leader_does_not_vouch_for_messages_internal_records_large_values_or_flushes():
     with Sim(tunables=FIXED_LEADERS) as sim, sim.connect("c") as subscriber:
         subscriber("SUBSCRIBE news")
         sim.call("a", PUBLISH)
         vouches = sim.record(VOUCH)
         assert sim.call("b", PUBLISH) == 2
+        assert len(sim.call("b", [b"SCRIPT", b"LOAD", b"return 1"])) == 40
+        assert sim.call("b", [b"SET", b"large", bytes(1_100_000)]) == b"OK"
         sim.send("a", "SELECT 3", "SET key 1").replies(2)
         assert sim.call("b", "FLUSHDB") == sim.call("b", "FLUSHALL") == b"OK"
         assert not vouches

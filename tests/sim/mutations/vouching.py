@@ -84,7 +84,7 @@ def locks_outlive_term(replace: Replace) -> None:
 
 @mutation("INFO does not wait for acknowledged entries")
 def inspections_do_not_wait(replace: Replace) -> None:
-    replace(inspections, "_last_acknowledged", lambda *_: 0)
+    replace(inspections, "_inspects_keys", lambda _request: False)
 
 
 @mutation("only the forwarding follower gets a vouch, although clients read from the other one")
@@ -154,6 +154,16 @@ def vouch_of_unknown_leader(replace: Replace) -> None:
 @mutation("the leader vouches although it is no majority together with one follower")
 def vouch_without_majority(replace: Replace) -> None:
     replace(Group, "may_vouch_to", lambda self, _name: self.readable)
+
+
+@mutation("the leader vouches while the voters are changing")
+def vouch_during_reconfiguration(replace: Replace) -> None:
+    replace(Group, "may_vouch_to", lambda self, name: self.confirmation.is_given_by(name, self.term) and self.readable)
+
+
+@mutation("the leader vouches before it has committed an entry of its term")
+def vouch_before_own_entry(replace: Replace) -> None:
+    replace(Group, "may_vouch_to", lambda self, name: self.confirmation.is_given_by(name, self.term))
 
 
 # --- the order of messages ---

@@ -128,7 +128,7 @@ class OutcomeServer:
         request, term, after = batch
         match = evidence.matches.get(request)
         if match is not None and match.term == term and match.entry_index > after:
-            # A client that has its reply expects the leader's reads to show it. Followers learn of no earlier commit.
+            # The leader's reads must show it. They wait for what a follower commits earlier, after a vouch.
             visible = group.applied if group.leader else group.commit
             return (request, APPLIED, match.replies) if match.entry_index <= visible else None
         if after < evidence.floor and term <= (group.log.term_at(evidence.floor) or 0):

@@ -32,7 +32,7 @@ class Read:
     deadline: float
     slot_epoch: int
     ticket: float  # see `respkv.raft.confirmation`; `NEVER` if its request has confirmed the leader
-    vouched: int  # `Locks.vouched` at its arrival; it is due once that entry is applied
+    vouched: int  # `Locks.vouched` at its arrival
     deferred_at: int = -1  # the applied index at which it last had to wait for an entry in flight
     fetch: Fetch | None = None  # the last one for which it has waited
     is_paced: bool = False  # it was queued behind cold reads

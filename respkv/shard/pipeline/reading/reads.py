@@ -249,20 +249,20 @@ class Reads:
 
     def _answer(self, read: Read, machine: Machine, *, has_waited: bool = True) -> ReadResult:
         """Tries to answer a read from the applied state. A large value is read in pieces."""
-        is_due = read.vouched <= machine.applied
+        skips_vouched = read.vouched <= machine.applied
         try:
             value: Any = NO_SHORTCUT
-            # The executor also counts the lookups of a failed command, and the shortcuts take no read for due.
+            # The executor also counts the lookups of a failed command, and only it can skip the locks of later vouches.
             with suppress(RespError, ChangeInFlight):
                 value = read_by_shortcut(
                     self._state, read.args, self._batcher.now(), only_get=self._budget.is_contended
                 )
             if value is not NO_SHORTCUT:
                 read.answer(value)
-            elif (large := machine.large_value(read.args, is_due=is_due)) is not None:
+            elif (large := machine.large_value(read.args, skips_vouched=skips_vouched)) is not None:
                 self._start(read, large)
             else:
-                execute = partial(machine.read, read.args, is_due=is_due)
+                execute = partial(machine.read, read.args, skips_vouched=skips_vouched)
                 read.answer(self._measure(read.caller, read.token, read.args, execute, has_waited=has_waited))
         except ChangeInFlight:
             read.deferred_at = machine.applied
@@ -444,8 +444,8 @@ class Reads:
     def as_batches(self, group: Group) -> list[ClientBatch]:
         """Removes the waiting reads and returns them as batches, to be executed before the next entry's writes.
 
-        The reads of `cold_senders` keep waiting. So do those of a sender without writes whose reads are all
-        unconfirmed or not due, because they can be answered before the next entry commits.
+        The reads of `cold_senders` keep waiting. So do those of a sender without writes whose reads all wait for
+        a confirmation or a vouched entry, because they can be answered before the next entry commits.
         """
         reads, confirmed = self.waiting, self.confirmations.first_unconfirmed(group)
         joining = {read.sender for read in reads if read.ticket < confirmed and read.vouched <= group.applied}
