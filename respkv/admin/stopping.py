@@ -55,7 +55,7 @@ def wait_until_stoppable(address: Address, report: Callable[[str], object]) -> s
     waiter = Waiter(partial(_survey, address))
     while True:
         try:
-            with Client(address, _TIMEOUT_S) as client:
+            with Client(address, _TIMEOUT_S, is_admin=True) as client:
                 name = parse_info(client.text("INFO", "everything"))["node"]
                 if verdict := waiter.attempt(name, partial(client.call, "CLIENT", "SETNAME"), report):
                     return verdict
@@ -92,7 +92,9 @@ class Waiter:
         if found.summary.cluster is None:
             report(found.nodes[0].reason)
             return None
-        others = [each.node for each in found.nodes if each.node != name]
+        holders = {node for shard in found.summary.shards for node in (*(shard.voters or ()), *(shard.target or ()))}
+        # A node that is down may be about to return, unless no shard waits for it.
+        others = [each.node for each in found.nodes if each.node != name and (not each.error or each.node in holders)]
         self._all_stop |= bool(others) and all(map(found.intents.get, others))
         if self._all_stop:
             return "all nodes are stopping"
@@ -155,7 +157,7 @@ def _survey(address: Address) -> Survey:
     intents: dict[str, Intent] = {}
     for node in nodes:
         if not node.error:
-            with suppress(ClientError), Client(own_address(node, address)) as client:
+            with suppress(ClientError), Client(own_address(node, address), is_admin=True) as client:
                 found = (each for each in _DECLARED if client.text("CLIENT", "LIST", "NAME", each))
                 intents[node.node] = next(found, Intent.STAYING)
     return Survey(nodes, summary, intents)

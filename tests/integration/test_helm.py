@@ -258,6 +258,13 @@ def test_pods_without_the_hook_are_replaced_only_while_those_below_are_ready(
     assert images(namespace.wait_pods(3)) == ["respkv:old", "respkv:old", "respkv:new"]
 
 
+def test_the_hook_does_not_count_in_an_image_that_lacks_its_command(namespace: Namespace) -> None:
+    deploy(namespace, "image.tag=0.10.0")
+    namespace.wait_pods(3)
+    namespace.set_ready("respkv-1", "respkv-2")
+    refused(namespace, saying="respkv-0 is not ready, and respkv-1 comes from an earlier chart or image")
+
+
 def test_the_disruption_budget_refuses_to_evict_a_second_pod(namespace: Namespace) -> None:
     deploy(namespace)
     namespace.wait_pods(3)

@@ -38,6 +38,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
         ("shell ECHO hello", 0, "hello"),
         ("top --once", 0, FULL),
         ("change status", 0, "n1"),
+        pytest.param("node prepare-stop", 0, "these shards are unavailable without it", marks=pytest.mark.slow),
         ("config set timeout 0", 0, ""),
         ("keyslot a", 0, "15495"),
         ("verify", 0, ""),

@@ -93,9 +93,12 @@
     {{- end -}}
     {{- if not $ready -}}
       {{- $down = $podName -}}
-    {{- else if and $down (not (toJson (first $pod.spec.containers).lifecycle | contains "prepare-stop")) -}}
-      {{- fail (print "The pod " $down " is not ready, and " $podName " comes from an earlier chart, so it would stop "
-          "without waiting for a majority. Upgrade when all pods are ready, or set updateStrategy=OnDelete.") -}}
+    {{- else if $down -}}
+      {{- $node := first $pod.spec.containers -}}
+      {{- if or (not (toJson $node.lifecycle | contains "prepare-stop")) (regexMatch ":v?0\\.10\\.[^/]*$" $node.image) -}}
+        {{- fail (print "The pod " $down " is not ready, and " $podName " comes from an earlier chart or image, so it would "
+            "stop without waiting for a majority. Upgrade when all pods are ready, or set updateStrategy=OnDelete.") -}}
+      {{- end -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}

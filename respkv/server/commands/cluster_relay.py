@@ -14,7 +14,7 @@ from respkv.server.clients.relay import Relay
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.routing import SlotRouter
 
-_RELAYED: Final = frozenset(("info", "slowlog|get", "cluster|nodes", "cluster|verify"))
+_RELAYED: Final = frozenset(("info", "slowlog|get", "client|list", "cluster|nodes", "cluster|verify"))
 
 
 @command(
@@ -25,7 +25,7 @@ _RELAYED: Final = frozenset(("info", "slowlog|get", "cluster|nodes", "cluster|ve
     group="cluster",
     routing="manages_cluster",
     since="7.4.0",
-    summary="Run INFO, SLOWLOG GET, CLUSTER NODES, CLUSTER VERIFY or BACKUP on another node",
+    summary="Run INFO, SLOWLOG GET, CLIENT LIST, CLUSTER NODES, CLUSTER VERIFY or BACKUP on another node",
     tips="nondeterministic_output",
     syntax="node command [arg...]",
 )

@@ -124,6 +124,14 @@ def test_all_nodes_stop_together_only_if_none_is_down() -> None:
         assert stops.attempt("b").endswith("a is down, c is about to stop")
 
 
+def test_a_spare_that_is_down_does_not_keep_all_others_from_stopping() -> None:
+    with Sim(4) as sim:
+        stops = Stops(sim, "abcd")
+        stops.kill("d")
+        stops.intents |= {"a": Intent.LEAVING, "b": Intent.WAITING}
+        assert stops.attempt("c") == "all nodes are stopping"
+
+
 def test_five_replicas_spare_two() -> None:
     with Sim(5, replicas=5) as sim:
         stops = Stops(sim, "abcde")

@@ -25,6 +25,12 @@ def test_replies_keep_their_order_and_content(sim: Sim, monkeypatch: pytest.Monk
     assert pong == b"PONG"
 
 
+def test_the_intent_of_a_stopping_node_is_found_through_another(sim: Sim) -> None:
+    with sim.connect("b") as waiter:
+        waiter("CLIENT SETNAME respkv-stop-waiting")
+        assert b"name=respkv-stop-waiting" in sim.call("a", "CLUSTER RELAY b CLIENT LIST NAME respkv-stop-waiting")
+
+
 def test_only_the_commands_of_the_tools_are_relayed_to_connected_members(sim: Sim) -> None:
     for command in ("SHUTDOWN", "SET key value", "CONFIG GET *", "CLUSTER RELAY c INFO"):
         assert "cannot be relayed" in str(sim.connect("a")(f"CLUSTER RELAY b {command}"))
