@@ -15,6 +15,7 @@ import errno
 import functools
 import os
 import socket
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -26,6 +27,7 @@ from respkv.system import platform
 ACCEPTS_PER_ITERATION = 16
 BIND_RETRIES = 30
 RETRY_S = 0.1
+_UNIX_PATH_BYTES_MAX = 107 if sys.platform == "linux" else 103
 
 Opened = TypeVar("Opened")
 
@@ -200,6 +202,7 @@ async def listen_unix(
 
     `mode` sets the permissions; 0 leaves them to the umask.
     """
+    check_unix_path(path)
     try:
         _remove_stale_socket(path)
         server = await loop.create_unix_server(factory, path, backlog=backlog)
@@ -210,7 +213,9 @@ async def listen_unix(
 
 
 def check_unix_path(path: Path) -> None:
-    """Raises ConfigError if `path` is a file other than a socket, or its directory is not writable."""
+    """Raises ConfigError if `path` is too long or a file other than a socket, or its directory is not writable."""
+    if len(os.fsencode(path)) > _UNIX_PATH_BYTES_MAX:
+        raise cannot_listen("unixsocket", str(path), OSError(errno.ENAMETOOLONG, ""))
     if path.parent.is_dir() and not os.access(path.parent, os.W_OK | os.X_OK):
         raise cannot_listen("unixsocket", str(path), OSError(errno.EACCES, ""))
     if path.exists() and not path.is_socket():

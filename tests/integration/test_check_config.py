@@ -100,6 +100,7 @@ REFUSALS: dict[str, tuple[str, Callable[[Path], object] | None]] = {
     "has a member n1 at": (f"--cluster-secret {SECRET}", lambda directory: (directory / "forked").touch()),
     "No such file or directory": ("--log-file {data}/none/log", None),
     "unixsocket": ("--aclfile {acl} --unixsocket {acl}", None),
+    "File name too long": ("--aclfile {acl} --unixsocket {data}/" + 110 * "s", None),
     "cannot found a cluster": ("--cluster-secret short --cluster-nodes {nodes}", shutil.rmtree),
 }
 

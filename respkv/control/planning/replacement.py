@@ -128,8 +128,10 @@ def _goal(cluster_map: ClusterMap, view: ReportView, node: str) -> Placement:
     goal = _place(cluster_map, view, node)
     if goal == cluster_map.placement:
         reason = "no other node can take its replicas"
-        if _has_spares(cluster_map, view, node):
-            reason = "the other nodes lack the disk space or memory, or are in zones that its shards already use"
+        if any(_eligible(cluster_map, shard.replicas, node, view) for shard in cluster_map.topology.shards_of(node)):
+            reason = "the other nodes lack the disk space or memory"
+        elif _has_spares(cluster_map, view, node):
+            reason = "the other nodes are in zones that its shards already use"
         raise refused(reason, _ADD_NODE.format(node))
     return goal
 
@@ -146,9 +148,16 @@ def _has_spares(cluster_map: ClusterMap, view: ReportView, node: str) -> bool:
     return all(members.difference(shard.replicas) for shard in cluster_map.topology.shards_of(node))
 
 
+def _eligible(cluster_map: ClusterMap, replicas: tuple[str, ...], node: str, view: ReportView) -> list[str]:
+    """Returns the connected members that could replace `node` among `replicas` without costing the shard a zone."""
+    zone_of = cluster_map.zone_of
+    used = {zone_of(each) for each in replicas if each != node}
+    others = (each for each in cluster_map.node_ids if each in view.reports and each not in replicas)
+    return [each for each in others if zone_of(each) not in used or zone_of(node) in used]
+
+
 def _place(cluster_map: ClusterMap, view: ReportView, node: str) -> Placement:
     previous, zone_of = cluster_map.placement, cluster_map.zone_of
-    healthy = [each for each in cluster_map.node_ids if each in view.reports and view.has_room(each)]
     sizes = [
         max((report.sizes.get(shard, Size()) for report in view.reports.values()), default=Size())
         for shard in range(len(previous))
@@ -158,14 +167,8 @@ def _place(cluster_map: ClusterMap, view: ReportView, node: str) -> Placement:
         if node not in replicas:
             return Choice(replicas)
         kept = tuple(each for each in replicas if each != node)
-        used = set(map(zone_of, kept))
-        candidates = tuple(
-            each
-            for each in healthy
-            if each not in replicas
-            and (zone_of(each) not in used or zone_of(node) in used)
-            and sizes[shard].fits(view.reports[each].room)
-        )
+        eligible = filter(view.has_room, _eligible(cluster_map, replicas, node, view))
+        candidates = tuple(each for each in eligible if sizes[shard].fits(view.reports[each].room))
         return Choice(kept, candidates, 1) if candidates else Choice(replicas)
 
     choices = [choice(shard, replicas) for shard, replicas in enumerate(previous)]

@@ -54,7 +54,7 @@ def test_lost_nodes_are_replaced_one_at_a_time() -> None:
 def test_a_shard_never_loses_a_zone() -> None:
     zones = {"n1": "a", "n2": "b", "n3": "c", "n4": "a", "n5": "c"}
     model = lose(Model(3, shards=2, replicas=3, spare=1, zones=zones), "n3")
-    assert "or are in zones that its shards already use: start it, or add a node" in outlook(model)
+    assert "the other nodes are in zones that its shards already use: start it, or add a node" in outlook(model)
     model = lose(Model(3, shards=2, replicas=3, spare=2, zones=zones), "n3")
     model.run(REVIEW)
     assert placement(model) == ["n1 n2 n5"] * 2
