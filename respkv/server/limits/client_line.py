@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from operator import attrgetter
 from typing import Final
 
+from respkv.constants.costs import CHEAP_S
 from respkv.server.clients.connection import Connection
 from respkv.shard.overload.budget import Budget
-from respkv.shard.overload.costs import CHEAP_S
 from respkv.shard.overload.line import Line
 
 FAILURE_S: Final = 0.4

@@ -22,13 +22,13 @@ from zlib import crc32
 from respkv.acl.user import User
 from respkv.admin.client_name import CLIENT_NAME
 from respkv.commands.core.table import Spec, all_specs, resolve, spec_keys
+from respkv.constants.costs import CHEAP_S
 from respkv.replies.reply import RespError
 from respkv.reporting.ranking import ranked
 from respkv.server.auth.renaming import Renamed, original
 from respkv.server.clients.connection import Connection
 from respkv.server.metrics.stats import Stats
 from respkv.server.session.session import Session
-from respkv.shard.overload.costs import CHEAP_S
 from respkv.system.clock import Clock
 from respkv.text.printable import WORD_BYTES_MAX
 

@@ -26,8 +26,6 @@ from respkv.shard.protocol.runs import AS_OP, BY_OP, command_of
 from respkv.shard.protocol.transaction import transaction_of
 
 COSTLY_S: Final = 0.0002
-CHEAP_S: Final = 0.00002
-"""The assumed cost of a command that is not costly."""
 CHEAP_ARGUMENTS_MAX: Final = 32
 _COST_S_MAX: Final = 1.0  # a longer measurement may be that of a fault, and would delay the command's correction
 _ELEMENT_S: Final = 2.5e-7  # to send one element of a reply to another node, and to encode it

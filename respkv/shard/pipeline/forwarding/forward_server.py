@@ -9,13 +9,14 @@ from collections.abc import Callable, Mapping
 from itertools import repeat
 from typing import Any, NamedTuple
 
+from respkv.constants.costs import CHEAP_S
 from respkv.constants.tunables import Tunables
 from respkv.keyspace.suspension import READ_S
 from respkv.peers.frames import Parts
 from respkv.replies.reply import LargeBulk, RespError
 from respkv.replies.reply_limit import LARGE_REPLY_BYTES, SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.overload.budget import Budget
-from respkv.shard.overload.costs import CHEAP_S, Signature, is_cheap
+from respkv.shard.overload.costs import Signature, is_cheap
 from respkv.shard.pipeline.batching.admission import Resource, Restriction, growth_of_runs, strictest
 from respkv.shard.pipeline.batching.backlog import Backlog
 from respkv.shard.pipeline.batching.batcher import TRANSFER_BYTES_PER_S, Batcher, BatchOrigin

@@ -18,10 +18,11 @@ from math import inf
 from typing import Any, Final
 
 from respkv.commands.pops import has_short_reply
+from respkv.constants.costs import CHEAP_S
 from respkv.replies import errors
 from respkv.replies.reply import RespError
 from respkv.shard.overload.budget import Budget
-from respkv.shard.overload.costs import CHEAP_S, name_of
+from respkv.shard.overload.costs import name_of
 from respkv.shard.overload.line import Line
 from respkv.shard.pipeline.batching import overtaking, splitting
 from respkv.shard.pipeline.batching.backlog import Backlog
