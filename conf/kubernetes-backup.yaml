@@ -62,4 +62,4 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-# Generated from the Helm chart in conf/chart; checksum 1a842b7f614a.
+# Generated from the Helm chart in conf/chart; checksum 6bb2416f3bfa.

@@ -223,4 +223,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "10Gi"}
-# Generated from the Helm chart in conf/chart; checksum a6321266c622.
+# Generated from the Helm chart in conf/chart; checksum a8d9506a7544.

@@ -53,7 +53,7 @@ class Lookups:
         self._totals = self._read_totals()
 
     def _read_totals(self) -> list[int]:
-        found = [node.info("stats") for node in self._nodes]
+        found = [node.info("stats", "keyspace") for node in self._nodes]  # the latter waits until writes are applied
         return [sum(each[f"keyspace_{name}"] for each in found) for name in ("hits", "misses")]
 
     def of(self, run: Callable[[redis.Redis, str], None], line: str, state: str) -> list[int]:

@@ -737,7 +737,7 @@ def _with_overload(parameters: Parameters, seed: int) -> Parameters:
 
 def _with_late_acks(parameters: Parameters, seed: int) -> Parameters:
     """Lets followers apply entries long before their leader does."""
-    if not has(seed, "late acks"):
+    if not has(seed, "late acks") or parameters.mistakes:  # each mistake is rare enough already
         return parameters
     return replace(parameters, faults=parameters.faults | {"late acks": 0.3 * sum(parameters.faults.values())})
 

@@ -8,6 +8,7 @@ import pytest
 
 from respkv.admin.busiest import busiest
 from respkv.admin.client import parse_info, parse_shards
+from respkv.admin.client_name import CLIENT_NAME
 from respkv.admin.overview import NodeStatus
 from respkv.admin.summary import Summary, summarize
 from tests.sim.cluster import Sim
@@ -20,7 +21,8 @@ def reports(sim: Sim, user: str = "default") -> list[NodeStatus]:
     found = []
     for name in sim.running:
         with sim.connect(name) as wire:
-            info = parse_info(wire.pipeline(f"AUTH {user} any", "INFO everything busiest")[1].decode())
+            login = f"HELLO 2 AUTH {user} any SETNAME {CLIENT_NAME}"
+            info = parse_info(wire.pipeline(login, "INFO everything busiest")[1].decode())
         found.append(NodeStatus(f"{name}:1", name, info=info, shards=parse_shards(info)))
     return found
 

@@ -8,7 +8,7 @@ from respkv.admin import overview
 from respkv.admin.client import Address, parse_info, parse_shards
 from respkv.admin.overview import NodeStatus
 from respkv.admin.summary import Summary, check
-from respkv.raft.messages import APPEND
+from tests.scenarios.faults.lagging import withhold_entries, write
 from tests.scenarios.faults.load import writing
 from tests.sim.cluster import Sim
 
@@ -22,16 +22,6 @@ def status(sim: Sim, order: str = "abc", skew_s: float = 0.0) -> Summary:
         return NodeStatus(f"{name}:1", name, info=info, shards=parse_shards(info))
 
     return check(lambda: [ask(name) for name in order], sim.run)[1]
-
-
-def write(sim: Sim, shard: int) -> None:
-    for key in sim.keys_of_shard(shard, 5):
-        sim.call("a", ["SET", key, "value"])
-
-
-def withhold_entries(sim: Sim, shard: int):
-    """Node c still gets heartbeats, so it follows the leader."""
-    return sim.hold(APPEND, targets="c", where=lambda message: message[1] == shard and bool(message[7]))
 
 
 @pytest.mark.parametrize("shard", [0, 1])

@@ -11,8 +11,8 @@ from respkv.admin.client import parse_shards
 from respkv.admin.overview import NodeStatus
 from respkv.admin.stopping import Intent, Survey, Waiter
 from respkv.admin.summary import check
+from tests.scenarios.faults.lagging import withhold_entries, write
 from tests.scenarios.faults.load import writing
-from tests.scenarios.faults.test_catching_up import withhold_entries, write
 from tests.sim.cluster import Sim
 
 SPARED = "its shards keep a majority without it"
