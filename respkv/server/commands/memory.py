@@ -12,6 +12,7 @@ from typing import Final
 
 from respkv.commands.core.table import command
 from respkv.commands.keys import introspect  # noqa: F401 - declares MEMORY itself
+from respkv.keyspace.key_counts import used_databases
 from respkv.keyspace.system import buckets_of
 from respkv.peers.peers import Peers
 from respkv.replies.reply import OK, Reply, Verbatim
@@ -19,7 +20,7 @@ from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.containers import declare_help
 from respkv.server.dispatch.call import Call
 from respkv.server.process import ProcessInfo
-from respkv.server.replicas.local import LocalReplicas, used_databases
+from respkv.server.replicas.local import LocalReplicas
 from respkv.storage.engine import Statistics
 from respkv.system import platform
 from respkv.system.memory import process_memory
@@ -86,7 +87,7 @@ def memory_stats(
 def _databases(replicas: LocalReplicas) -> dict[bytes, Reply]:
     """Returns the `db.N` fields of MEMORY STATS: the size of the key and expiry indexes of each non-empty database."""
     found: dict[bytes, Reply] = {}
-    for number in used_databases(replicas):
+    for number in used_databases([replica.engine for replica in replicas]):
         main = expires = 0
         for replica in replicas:
             buckets = buckets_of(number)

@@ -1,4 +1,4 @@
-"""Delays the commands that inspect this node's replicas, such as INFO keyspace, until those are up to date.
+"""Delays the commands that inspect this node's replicas, such as DEBUG DIGEST, until those are up to date.
 
 The node asks each shard's leader for its applied index, with a read that waits like one of all keys, and then waits
 until its own replica has applied as much. These commands are also used to diagnose a failure, so they skip a replica
@@ -13,7 +13,6 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
-from respkv.admin.client_name import CLIENT_NAME
 from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.stale_reads import serves_stale_reads
@@ -26,15 +25,10 @@ from respkv.system.clock import Clock
 
 RECHECK_S: Final = 0.001
 TIMEOUT_S: Final = 2.0
-_KEYSPACE_SECTIONS: Final = frozenset((b"keyspace", b"default", b"all", b"everything"))
 
 
 def _inspects_keys(request: Request) -> bool:
-    """Health checks ask INFO for other sections, and must not wait."""
-    if not request.spec.routing.inspects_replicas:
-        return False
-    sections = request.args[1:] if request.spec.name == "info" else ()
-    return not sections or not _KEYSPACE_SECTIONS.isdisjoint(map(bytes.lower, sections))
+    return request.spec.routing.inspects_replicas and request.spec.name != "info"  # that asks the leaders for counts
 
 
 def _can_catch_up(handle: ShardHandle) -> bool:
@@ -64,8 +58,7 @@ def hold_inspection(call: Call, handles: Sequence[ShardHandle], clock: Clock) ->
     requests: Sequence[Request] = [call]
     if session.transaction is not None:
         requests = session.transaction.requests if call.spec.routing.runs_transaction else ()
-    # The tools show each replica as it is, and a client that has not logged in gets only an error.
-    if not any(map(_inspects_keys, requests)) or session.name == CLIENT_NAME.encode() or not session.authenticated:
+    if not any(map(_inspects_keys, requests)) or not session.authenticated:
         return False
     is_behind, session.is_behind = session.is_behind or _Wait(handles, clock).is_behind, None
     if not is_behind():

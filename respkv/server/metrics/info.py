@@ -20,7 +20,6 @@ from typing import Any, Final
 from respkv.constants.version import __version__
 from respkv.search import libraries
 from respkv.server.metrics.sources import MetricSources
-from respkv.server.replicas.local import used_databases
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 from respkv.storage.engine import Statistics
 from respkv.system.memory import process_memory, usable_bytes
@@ -376,20 +375,3 @@ def search(sources: MetricSources) -> Fields:
         "search_upkeep_pending": int(any(indexer.index.has_upkeep for indexer in indexers)),
         "search_library_failure": libraries.failure(each for indexes in replicas for each in indexes.indexers),
     }
-
-
-def keyspace(sources: MetricSources, *, cluster_view: bool) -> Fields:
-    led = [replica for replica in sources.replicas if replica.handle.leadership.leads]
-    replicas = led if cluster_view and led else sources.replicas
-    for replica in replicas:
-        replica.machine.update_read_time()
-    found: Fields = {}
-    for number in used_databases(replicas):
-        held = [replica.machine.db.database(number).keys for replica in replicas]
-        count = sum(keys.estimate_count() for keys in held)
-        if count:
-            figures = [keys.expiry_figures() for keys in held]
-            expires = sum(each for each, _ in figures)
-            ttl_ms = sum(each * ttl_ms for each, ttl_ms in figures) // max(1, expires)
-            found[f"db{number}"] = f"keys={count},expires={min(expires, count)},avg_ttl={ttl_ms}"
-    return found

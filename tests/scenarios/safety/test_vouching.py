@@ -220,7 +220,7 @@ def test_a_backup_has_it():
         assert indexes == [sim.replica("b").group.applied]
 
 
-@finds("inspections_do_not_wait")
+@finds("info_counts_locally", "inspections_do_not_wait")
 def test_info_counts_it_on_every_node_and_health_checks_do_not_wait():
     with Sim(tunables=FIXED_LEADERS) as sim:
         acks = sim.hold(ACK, targets="a")
@@ -237,7 +237,7 @@ def test_info_counts_it_on_every_node_and_health_checks_do_not_wait():
         assert slot.reply() == 1
 
 
-@finds("inspections_do_not_wait", "keyless_read_ignores_vouches")
+@finds("info_counts_locally", "keyless_read_ignores_vouches")
 def test_info_counts_it_on_a_follower_that_lacks_the_entry_and_in_a_transaction():
     with Sim(read_mode="lease", tunables=FIXED_LEADERS) as sim, sim.connect("a") as queued:
         queued.pipeline("MULTI", "INFO keyspace")
@@ -249,7 +249,7 @@ def test_info_counts_it_on_a_follower_that_lacks_the_entry_and_in_a_transaction(
         assert b"db0:keys=1," in behind.reply()
 
 
-@finds("inspections_do_not_wait")
+@finds("info_counts_locally")
 def test_info_counts_it_on_a_new_leader():
     with Sim(tunables=FIXED_LEADERS) as sim:
         acks = sim.hold(ACK)
@@ -262,20 +262,6 @@ def test_info_counts_it_on_a_new_leader():
         sim.run(0.02)
         acks.release()
         assert b"db0:keys=1," in count.reply()
-
-
-@pytest.mark.parametrize("name", "ab")
-def test_info_follows_the_writes_of_its_pipeline(name):
-    with Sim(tunables=FIXED_LEADERS) as sim:
-        assert b"db0:keys=2," in sim.send(name, "SET a 1", "INCR b", "INFO keyspace").replies(3)[2]
-
-
-def test_info_is_answered_without_a_majority():
-    with Sim(nodes=5, replicas=5, tunables=FIXED_LEADERS) as sim:
-        sim.call("a", "SET key new")
-        sim.run(0.2)
-        sim.kill("cde")
-        assert all(b"db0:keys=1," in sim.call(name, "INFO keyspace") for name in "ab")
 
 
 @finds("follower_reads_ignored")

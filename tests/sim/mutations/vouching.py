@@ -7,6 +7,7 @@ from typing import Any
 from respkv.raft.follower import Follower
 from respkv.raft.group import Group
 from respkv.server.dispatch import inspections
+from respkv.server.metrics import info_keyspace
 from respkv.shard.pipeline.leading import vouching
 from respkv.shard.pipeline.leading.vouching import Voucher
 from respkv.shard.pipeline.reading.pending_read import Read
@@ -82,7 +83,12 @@ def locks_outlive_term(replace: Replace) -> None:
         original(self, self._engine.applied)
 
 
-@mutation("INFO does not wait for acknowledged entries")
+@mutation("INFO counts the keys of the node's own replicas")
+def info_counts_locally(replace: Replace) -> None:
+    replace(info_keyspace, "can_ask_leaders", lambda *_: False)
+
+
+@mutation("CLUSTER COUNTKEYSINSLOT and DEBUG do not wait for acknowledged entries")
 def inspections_do_not_wait(replace: Replace) -> None:
     replace(inspections, "_inspects_keys", lambda _request: False)
 
