@@ -6,8 +6,8 @@ from typing import Any
 
 from respkv.raft.follower import Follower
 from respkv.raft.group import Group
+from respkv.server.commands import info_keyspace
 from respkv.server.dispatch import inspections
-from respkv.server.metrics import info_keyspace
 from respkv.shard.pipeline.leading import vouching
 from respkv.shard.pipeline.leading.vouching import Voucher
 from respkv.shard.pipeline.reading.pending_read import Read
