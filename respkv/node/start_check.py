@@ -15,7 +15,7 @@ import uvloop
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
-from respkv.config import Config
+from respkv.config import Config, ConfigError
 from respkv.config.guessable import FOUNDING_REFUSED, may_bootstrap
 from respkv.constants.tunables import Tunables
 from respkv.fileio.disk import Disk
@@ -120,7 +120,13 @@ async def _check_ports(config: Config, pid: int | None, *, has_peers: bool, clus
     }
     for option, port in ports.items():
         if port and not (pid and platform.may_listen_on(pid, port)):
-            await _try_port(config, option, port)
+            try:
+                await _try_port(config, option, port)
+            except ConfigError:
+                if pid is None and platform.has_listener(port):  # with a mistyped `dir`, the node itself has the port
+                    reason = f"no node runs in {config.dir.absolute()}; if this node is running, correct dir"
+                    log.warning("config_remark", option="dir", reason=reason)
+                raise
     hosts = await _try_port(config, "bind", 0)
     if config.unixsocket is not None:
         check_unix_path(config.unixsocket)

@@ -157,11 +157,14 @@ def test_beside_a_running_node_only_the_ports_of_other_processes_are_refused(
                 os.chown(path, 1234, 1234)
         before = snapshot(tmp_path)
         checked, refused = server(CHECK, *node.arguments), server(CHECK, *node.arguments, "--metrics-port", str(taken))
+        mistyped = server(CHECK, *node.arguments, "--dir", str(tmp_path / "typo"))
         assert snapshot(tmp_path) == before
         node.thaw()
         assert (checked.status, checked.events) == (0, [])
         assert checked.text.endswith(f"would start with the data in {node.directory}\n")
         assert (refused.status, f"metrics-port: {taken} at" in refused.text) == (1, True)
+        assert "no node runs" not in refused.text
+        assert (mistyped.status, f"no node runs in {tmp_path / 'typo'};" in mistyped.text) == (1, True)
         assert node.call("SET", "key", "value") == b"OK"
 
 
