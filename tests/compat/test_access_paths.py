@@ -146,7 +146,7 @@ def test_export_warns_of_a_stream_that_newer_servers_cannot_read(single: NodePro
         single.call("XADD", f"stream{size}", "*", "f", "x" * size)
     warnings: list[str] = []
     assert write_export(Address("127.0.0.1", single.port), io.BytesIO(), lambda *_: None, warnings.append) == 3
-    assert ["stream16378" in warning for warning in warnings] == [True]
+    assert ["crash when a client reads stream b'stream16378'" in warning for warning in warnings] == [True]
 
 
 # --- the flush log

@@ -13,7 +13,7 @@ also does so as soon as it finds more than `items_max` elements.
 
 Each listpack entry ends with its own length, the back-length. For entries of exactly 2^14 - 1, 2^21 - 1 and 2^28 - 1
 bytes there are two encodings: Redis 7.0 pads the back-length with a leading zero byte, and Redis 8.8 and Valkey 9.1 do
-not. Each of these servers accepts only its own encoding. We read both.
+not. Each of these servers accepts only its own encoding, and no bytes are valid as both. We read both.
 """
 
 from __future__ import annotations
