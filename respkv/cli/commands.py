@@ -168,10 +168,14 @@ For example:
     RESPKVCLI_AUTH=password respkv status --url 10.0.0.1:6379
     respkv status --url localhost:7001 --json
 
-The exit status is 0 if every node is ready, connected and not degraded, every
-shard has a leader, every voter has caught up, no key is lost, and no replica is
-known to differ or to be corrupt. Otherwise it is 1. A node that is cut off from
-a majority is not ready. Other warnings do not change the exit status.
+The exit status is 1 in these cases, and otherwise 0, even with warnings:
+
+    a node      is down, not ready, cut off, degraded or at maxclients, refuses
+                the query, or is paused by CLIENT PAUSE ALL
+    a shard     has no leader, has lost a key, or runs a script or function
+                that has taken 5 seconds or causes BUSY
+    a replica   is catching up, is corrupt, or is known to differ
+
 docs/reference/status.md describes the JSON document.
 """
 

@@ -31,8 +31,9 @@ For example:
 
     respkv config set disk-headroom-bytes 64mb --url 10.0.0.1:6379
 
-Other nodes are not affected. The change lasts until the node restarts, unless
---rewrite saves it. The exit status is 1 if the node refuses either step.
+The change affects only that node, and lasts until it restarts, unless --rewrite
+saves it. A new requirepass, however, is stored for all nodes. The exit status
+is 1 if the node refuses to set or to save an option.
 """
 
 config = App(name="config", help="Reads or changes the options of a running node.", version_flags=[])
