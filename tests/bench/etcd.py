@@ -9,7 +9,8 @@ import json
 import os
 import shutil
 import signal
-from collections.abc import Iterator
+from base64 import b64encode
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
@@ -34,8 +35,10 @@ def find_binary(tools: Path) -> str | None:
 
 
 @contextmanager
-def start_cluster(directory: Path, tools: Path, via: str = "leader", delay_ms: float = 0) -> Iterator[Target]:
-    """Starts three members of the etcd in `tools` or on PATH. The target is the leader or a follower."""
+def start_cluster(
+    directory: Path, tools: Path, via: str = "leader", delay_ms: float = 0, flags: Sequence[str] = ()
+) -> Iterator[Target]:
+    """Starts three members of the etcd in `tools` or on PATH. The target is `via`; its first process is the leader."""
     binary = find_binary(tools)
     if binary is None:
         raise PeerError(f"etcd was not found; install it with: .ci/bench python3 {tools}")
@@ -51,7 +54,7 @@ def start_cluster(directory: Path, tools: Path, via: str = "leader", delay_ms: f
             command += [f"--{kind}-client-urls=http://{HOST}:{port}" for kind in ("listen", "advertise")]
             command += [f"--listen-peer-urls=http://{HOST}:{port + NODES}"]
             command += [f"--initial-advertise-peer-urls={peer_urls[name]}"]
-            command += ["--initial-cluster", ",".join(map("=".join, peer_urls.items()))]
+            command += ["--initial-cluster", ",".join(map("=".join, peer_urls.items())), *flags]
             # The data is discarded, and after SIGTERM a leader would wait to transfer its leadership.
             member = running(command, directory, directory / f"{name}.log", signal.SIGKILL, variables)
             processes[name] = members.enter_context(member)
@@ -65,7 +68,13 @@ def start_cluster(directory: Path, tools: Path, via: str = "leader", delay_ms: f
 
         facts = {"version": _post(leader, "maintenance/status")["version"]}
         port = leader if via == "leader" else min(set(ports.values()) - {leader})
-        yield Target(port, [process.pid for process in processes.values()], facts, problems)
+        names = sorted(ports, key=lambda name: ports[name] != leader)
+        yield Target(port, [processes[name].pid for name in names], facts, problems)
+
+
+def put(port: int, timeout_s: float) -> None:
+    """Writes one key. Raises ServerError."""
+    _post(port, "kv/put", timeout_s, key=b64encode(b"key").decode())
 
 
 def _not_ready(port: int) -> str | None:
@@ -81,9 +90,9 @@ def _leader(ports: list[int]) -> tuple[int, str]:
     raise ServerError("etcd has no leader")
 
 
-def _post(port: int, method: str, **request: int) -> dict[str, Any]:
+def _post(port: int, method: str, timeout_s: float = 10, **request: int | str) -> dict[str, Any]:
     try:
-        with closing(http.client.HTTPConnection(HOST, port, timeout=10)) as connection:
+        with closing(http.client.HTTPConnection(HOST, port, timeout=timeout_s)) as connection:
             connection.request("POST", f"/v3/{method}", json.dumps(request))
             response = connection.getresponse()
             body = response.read().decode(errors="replace")

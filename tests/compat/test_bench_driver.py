@@ -14,12 +14,12 @@ from unittest.mock import patch
 import hiredis
 import pytest
 
-from tests.bench import background, cold, documents, etcd, heavy_table, peers, redis_benchmark, steps
+from tests.bench import background, cold, documents, etcd, failover, heavy_table, peers, redis_benchmark, steps
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.cli.cost import measure_heavy_work, measure_requests
 from tests.bench.cli.data import measure_cold
-from tests.bench.cli.operations import measure_scaling
+from tests.bench.cli.operations import compare_failovers, measure_scaling
 from tests.bench.cli.throughput import applications, compare_default_tests, compare_replicated
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
 from tests.bench.processes import PeerError
@@ -377,7 +377,14 @@ def test_a_write_of_every_system_crosses_the_delayed_links(capsys: pytest.Captur
     """The latencies are lower bounds, which a busy machine cannot break."""
     assert compare_replicated(only="set", clients="1", delay_ms=20, keys=100, rounds=1, seconds=0.5) == 0
     for _, _, system, _, _, latencies, _ in printed_rows(capsys):
-        assert float(latencies.split(" / ")[0]) >= (80 if system.endswith("follower") else 40), system
+        assert float(latencies.split(" / ")[0]) >= (80 if system == "etcd, follower" else 40), system
+
+
+def test_the_pause_at_a_freeze_includes_the_time_to_suspect_the_leader(capsys: pytest.CaptureFixture[str]) -> None:
+    assert compare_failovers(rounds=1) == 0
+    _, (_, *pauses) = printed_rows(capsys)
+    assert len(pauses) >= 2
+    assert all(float(each.split(" / ")[0].replace(",", "")) > failover.SUSPECT_MS / 2 for each in pauses)
 
 
 def test_nodes_and_processes_are_measured_in_both_views(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,10 +1,10 @@
-"""Subcommands that measure operations on a cluster: scaling, migrations, backups, standbys and node replacement."""
+"""Subcommands that measure operations on a cluster: scaling, migrations, backups, standbys, failovers and restarts."""
 
 from typing import Literal
 
-from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
+from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory, ResolvedPath
 
-from tests.bench import many_keys, scaling
+from tests.bench import failover, machine, many_keys, scaling
 from tests.bench.backup import BackupBench, choosing_table
 from tests.bench.cli.common import (
     BUILD,
@@ -186,6 +186,25 @@ def measure_standby(
         except (PeerError, ServerError, DriverError) as error:
             bench.problems.add(f"the benchmark stopped: {error}")
     return print_tables(printed, facts, bench.problems)
+
+
+@app.command(name="failover")
+def compare_failovers(*, rounds: PositiveInt = 5, tools: ResolvedPath = BUILD / "bench-tools") -> int:
+    """Compare the pause after a leader's crash or freeze with Redis Sentinel and etcd: about 4 minutes.
+
+    Parameters
+    ----------
+    rounds
+        Number of failures of each kind, for each system.
+    tools
+        Directory into which .ci/bench has installed etcd. Without etcd, its column is left out.
+    """
+    with scratch() as directory:
+        try:
+            printed = failover.measure(directory, failover.choose_systems(tools), rounds)
+        except (PeerError, ServerError) as error:
+            raise SystemExit(f"the benchmark stopped: {error}") from error
+        return print_tables([printed, ""], machine.describe(directory), set())
 
 
 @app.command(name="many-keys")
