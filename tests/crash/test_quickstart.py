@@ -1,15 +1,18 @@
-"""Runs the commands of the quickstart unchanged. All ports are free in the scenario's own network namespace."""
+"""Runs the commands of the README and the quickstart unchanged, in a network namespace in which all ports are free."""
 
 from __future__ import annotations
 
 import json
 import os
+import pty
 import re
 import shutil
 import signal
 import subprocess
 import sys
 import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -26,6 +29,7 @@ from tests.support.cluster import (
 )
 from tests.support.machines import require, run_isolated, write_script
 from tests.support.runbooks import sections
+from tests.support.wire import Wire
 
 OPTIONS = DEFAULT_OPTIONS | STABLE_LEADERS
 # What the page says that each section prints.
@@ -66,16 +70,38 @@ def check_banner(banner: str, variables: dict[str, str]) -> None:
         assert sum(node["commands"] for node in sample["nodes"]) < 10 <= sum(n["monitoring"] for n in sample["nodes"])
 
 
+@contextmanager
+def first_terminal(command: str, directory: Path, variables: dict[str, str]) -> Iterator[str]:
+    """Starts the cluster, yields its banner, and presses Ctrl-C."""
+    with (output := directory / "first-terminal").open("wb") as file:
+        shell = ["bash", "-c", command]
+        cluster = subprocess.Popen(shell, stdout=file, stderr=file, cwd=directory, env=variables, process_group=0)
+    try:
+        wait_until(lambda: "Ctrl-C stops" in output.read_text() or cluster.poll() is not None, "it is ready")
+        yield output.read_text()
+        os.killpg(cluster.pid, signal.SIGINT)
+        cluster.wait(STOP_S)
+    finally:
+        print(output.read_text())
+
+
+def readme(directory: Path) -> None:
+    variables, page = prepare_checkout(directory), (ROOT / "README.md").read_text()
+    [start], [session] = re.findall(r"^make run.*", page, re.M), re.findall(r"(?s)```console\n(.*?)```", page)
+    script = "\n".join(re.findall(r"^\$ (.*)", session, re.M))
+    with first_terminal(start, directory, variables), Wire(7001) as n1:
+        wait_until(lambda: b"shard0:role=leader" in n1("INFO raft"), "n1 leads")
+        screen, terminal = pty.openpty()  # the shell quotes strings only for a terminal
+        options = {"cwd": directory, "env": variables | {"NO_COLOR": "1"}, "timeout": START_S}
+        subprocess.run(["bash", "-ec", script], stdout=terminal, stderr=terminal, check=True, **options)
+        assert os.read(screen, 4096).decode().splitlines() == re.findall(r"^[^$\n].*", session, re.M)
+
+
 def quickstart(directory: Path) -> None:
     variables, blocks = prepare_checkout(directory), sections("quickstart.md")
     assert list(blocks) == list(EXPECTED)
-    first_terminal = directory / "first-terminal"
-    with first_terminal.open("wb") as file:
-        command = ["bash", "-c", blocks["Install and start"].pop(0)]
-        cluster = subprocess.Popen(command, stdout=file, stderr=file, cwd=directory, env=variables, process_group=0)
-    try:
-        wait_until(lambda: "Ctrl-C stops" in first_terminal.read_text() or cluster.poll() is not None, "it is ready")
-        check_banner(first_terminal.read_text(), variables)
+    with first_terminal(blocks["Install and start"].pop(0), directory, variables) as banner:
+        check_banner(banner, variables)
         script = "".join(f"echo '## {title}'\n{''.join(commands)}" for title, commands in blocks.items())
         with (output := directory / "second-terminal").open("wb") as file:
             shell = ["bash", "-ec", script]
@@ -84,17 +110,14 @@ def quickstart(directory: Path) -> None:
         assert status == 0
         for title, printed in re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", text, re.M):
             assert re.search(EXPECTED[title], printed, re.M), title
-        os.killpg(cluster.pid, signal.SIGINT)
-        cluster.wait(STOP_S)
-    finally:
-        print(first_terminal.read_text())
     assert not list(directory.glob("data/node-*/respkv.pid"))
     log = (directory / "data/node-1/respkv.log").read_text()
     assert re.search(rf"node_started .*bind=\S*127.0.0.1.* dir={directory.resolve()}/data/node-1 .*port=7001", log)
 
 
-def test_the_quickstart_works_as_written(tmp_path: Path) -> None:
+@pytest.mark.parametrize("page", [readme, quickstart])
+def test_the_page_works_as_written(page: Callable[[Path], None], tmp_path: Path) -> None:
     require("bash", "make", "redis-cli", "redis-benchmark")
     if not Path(sys.prefix, "bin/activate").exists():
         pytest.skip("not in a virtual environment")
-    run_isolated(quickstart, tmp_path)
+    run_isolated(page, tmp_path)
