@@ -137,14 +137,13 @@ them. A SELECT after MULTI is first tried on a second connection.
 The input may be UTF-16, and have byte-order marks, CRLF or CR line ends, and
 comment lines that start with #. A line is rejected if it has unbalanced quotes,
 a stray CR or byte-order mark, "# text" after a command, or CLIENT REPLY OFF or
-SKIP. Nothing of a file is then sent; a pipe stops at that line.
+SKIP. A file with such a line is not run at all, and a pipe only up to it.
 
 Each line waits for its reply, so load data with --pipe, which sends many
 commands at a time under the same rules. It also reads RESP, and ends with the
 numbers of errors and replies. If the connection breaks, it names the lines that
 may have been applied. It treats these as errors: SUBSCRIBE, MONITOR, a command
-after QUIT, and a truncated RESP command. A last line of text needs no line end.
-It reads its input to the end, also after QUIT.
+after QUIT, and a truncated RESP command.
 
 If --url lists several nodes, the shell stays with the first that is ready, and
 names it on standard error unless it is the first of the list. Give only one

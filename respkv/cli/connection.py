@@ -20,14 +20,10 @@ from respkv.reporting import suggestions
 DEFAULT_URL: Final = servers.DEFAULT_URL
 URL_FROM_ENVIRONMENT: Final = Parameter(env_var=suggestions.URL_VARIABLE, show_env_var=False)
 LIST_HELP: Final = "Of a comma-separated list, the first node that is ready is used."
-Url = Annotated[
-    str,
-    URL_FROM_ENVIRONMENT,
-    Parameter(
-        help=f"Any node of the cluster: redis[s]://[user@]host:port. {LIST_HELP} "
-        f"The password can be given in {AUTH_VARIABLE}."
-    ),
-]
+URL_HELP: Final = (
+    f"Any node of the cluster: redis[s]://[user@]host:port. {LIST_HELP} The password can be given in {AUTH_VARIABLE}."
+)
+Url = Annotated[str, URL_FROM_ENVIRONMENT, Parameter(help=URL_HELP)]
 NodeUrl = Annotated[
     str,
     URL_FROM_ENVIRONMENT,

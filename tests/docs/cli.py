@@ -16,8 +16,9 @@ from cyclopts import App, Argument
 from respkv.admin.probe import ANSWER_S
 from respkv.admin.sentinels import SENTINEL_AUTH_VARIABLE
 from respkv.admin.tls import VARIABLE_PREFIX, TlsOptions
+from respkv.cli.change_commands import WAITS
 from respkv.cli.commands import app
-from respkv.cli.connection import TLS_HELP
+from respkv.cli.connection import DEFAULT_URL, TLS_HELP, URL_HELP
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE
 from respkv.cli.shell.prompt import HISTORY_VARIABLE
 from respkv.config import options
@@ -26,6 +27,7 @@ from respkv.reporting.suggestions import URL_VARIABLE
 from tests.docs.text import codes, paragraph, table
 
 _TLS_FLAGS = {f"--{name}": about for name, about in TLS_HELP.items()}
+_CHANGE_FLAGS = {"--yes", "--no-wait"}
 
 
 def subcommands(parent: App = app, prefix: str = "respkv") -> Iterator[tuple[str, App]]:
@@ -54,7 +56,7 @@ def variables() -> dict[str, str]:
         source[f"{VARIABLE_PREFIX}SOURCE_{field.name.upper()}"] = f"Replaces `{name}` for `SOURCE`."
     found |= source
     for name in [name for name in found if name.endswith(("_AUTH", "_PASS"))]:
-        found[f"{name}_FILE"] = f"A file that holds the value of `{name}`, if that is not set."
+        found[f"{name}_FILE"] = f"A file with the default of `{name}`."
     return found | {CONFIG_VARIABLE: "The node's configuration file, as with `respkv server --config`."}
 
 
@@ -101,23 +103,34 @@ def _row(argument: Argument) -> tuple[str, str]:
     return codes(name + value for name in argument.names), about
 
 
-def _subcommand(name: str, command: App) -> Iterator[str]:
+def _arguments(command: App) -> list[Argument]:
     declared = command.assemble_argument_collection(default_parameter=app.default_parameter)
-    arguments = [argument for argument in declared if argument.show]
+    return [argument for argument in declared if argument.show]
+
+
+def _subcommand(name: str, command: App) -> Iterator[str]:
+    arguments = _arguments(command)
     names = {argument.name for argument in arguments}
-    # Flags that are described elsewhere: the TLS flags on this page, and a node's options on their own page.
+    # Flags that are described elsewhere: the common ones on this page, and a node's options on their own page.
     shared = set(_TLS_FLAGS)
+    links = ["[TLS](#tls-flags)"]
     if name == "respkv server":
         shared |= {"--cluster-nodes", *(option.flag for option in options().values())}
+    if any(argument.parameter.help == URL_HELP for argument in arguments):
+        shared.add("--url")
+        links.insert(0, "[`--url`](#url-lists)")
+    if names >= _CHANGE_FLAGS:
+        shared |= _CHANGE_FLAGS
+        links.insert(0, "[`--yes`, `--no-wait`](#cluster-changes)")
     yield f"## {name}"
     yield f"```text\n{_usage(name, arguments)}\n```"
-    yield from _help(command.help)
+    yield from _help(command.help.replace(WAITS, "\nIt is a [cluster change](#cluster-changes).\n"))
     if rows := [_row(argument) for argument in arguments if argument.name not in shared]:
         yield table(("Argument", "Description"), rows)
     if name == "respkv server":
         yield "[Options](options.md) lists its other flags."
     if names >= _TLS_FLAGS.keys():
-        yield "It also takes the [TLS flags](#tls-flags)" + (", for `--join`." if "--join" in names else ".")
+        yield f"Common flags: {', '.join(links)}" + (", for `--join`." if "--join" in names else ".")
 
 
 def section() -> Iterator[str]:
@@ -133,6 +146,9 @@ def section() -> Iterator[str]:
     )
     yield table(("Variable", "Meaning"), ((f"`{name}`", about) for name, about in variables().items()))
     yield "## URL lists"
+    yield paragraph(
+        f"`--url` names any node of the cluster, as `redis[s]://[user@]host:port`. The default is `{DEFAULT_URL}`."
+    )
     yield paragraph(
         "`--url` and `SOURCE` may list several nodes of one cluster, as in `rediss://admin@10.0.0.1:6379,10.0.0.2:6379`."
         " The hosts share the URL's scheme, login, database and query. If their logins or queries differ, list complete"
@@ -155,5 +171,9 @@ def section() -> Iterator[str]:
     yield "## TLS flags"
     yield "These flags apply to a `rediss://` address. See [TLS for the tools](../security.md#tls-for-the-tools)."
     yield table(("Flag", "Description"), ((f"`{flag} VALUE`", _inline(about)) for flag, about in _TLS_FLAGS.items()))
+    yield "## Cluster changes"
+    yield from _help(WAITS)
+    change = _arguments(commands["respkv node remove"])
+    yield table(("Flag", "Description"), (_row(argument) for argument in change if argument.name in _CHANGE_FLAGS))
     for name, command in commands.items():
         yield from _subcommand(name, command)
