@@ -179,7 +179,7 @@ def test_a_client_that_only_a_lost_entry_has_served_keeps_waiting():
 def test_a_client_that_registers_again_while_its_element_is_in_flight_is_served_once():
     with Sim() as sim:
         worker = send(sim, "BLPOP jobs 0", through="b")
-        acks, before = sim.hold(ACK, targets="a"), last_index(sim)
+        acks, before = sim.hold_commits(), last_index(sim)
         send(sim, "RPUSH jobs 1 2")
         sim.act("b", sim.handle("b").blocked.register_again)
         send(sim, padded(1), "INCR other", through="b")
