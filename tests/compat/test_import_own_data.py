@@ -191,8 +191,14 @@ def test_indexes_and_aliases_of_the_target_are_kept(target: Connection) -> None:
 
 def test_a_replicated_script_runs_only_in_a_target_without_keys_of_its_own(target: Connection) -> None:
     script, sha = """EVAL "redis.call('INCR', 'undeclared')" 0""", target("SCRIPT", "LOAD", "return 1")
-    replay(target, f"{script}; FLUSHALL; {script}; INCR undeclared; SCRIPT FLUSH")
+    replay(target, f"{script}; {script}; INCR undeclared; SCRIPT FLUSH")
     assert target("SCRIPT", "EXISTS", sha) == [1]
     with pytest.raises(CannotContinue, match=r"script.*key 'undeclared'"):
         replay(target, script)
-    assert target("GET", "undeclared") == b"2"
+    assert target("GET", "undeclared") == b"3"
+
+
+def test_a_flush_after_a_replicated_script_deletes_nothing(target: Connection) -> None:
+    with pytest.raises(CannotContinue, match="flushed after a script"):
+        replay(target, """EVAL "redis.call('INCR', 'undeclared')" 0; FLUSHALL""")
+    assert target("GET", "undeclared") == b"1"

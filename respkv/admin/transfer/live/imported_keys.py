@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from itertools import chain
 from typing import Any, Final
 
 from respkv.admin.transfer.key_names import KeyNames
@@ -96,12 +95,11 @@ class ImportedKeys:
             self.remove(database, names - stale)
 
     def flush(self, target: Target[Any], only_database: int | None) -> None:
-        """Deletes the imported keys of one database, or of all."""
+        """Deletes the imported keys of one database, or of all. Raises CannotContinue if they are unknown."""
+        if self._has_all:
+            raise CannotContinue("the source flushed after a script, whose keys cannot be told from the target's own")
         size = _BATCH_KEYS if target.has_transactions() else 1  # only then may the keys of a command span slots
         for database in range(DATABASES_MAX) if only_database is None else [only_database]:
-            if self._has_all and target.try_select(database):
-                for name in chain.from_iterable(target.keys_in(database)):
-                    self.add(database, name)
             if database in self._names:
                 for names in self._names[database].batches(size):
                     target.add(database, ("UNLINK", *names), None)
