@@ -139,4 +139,4 @@ def test_an_import_with_the_rules_in_the_manual_finds_all_nodes(cluster: TestClu
     rules = (ROOT / "docs/reference/transfer.md").read_text().split("## At the target")[1].split("```")[1].split()[1:]
     cluster["n1"].call("ACL", "SETUSER", "importer", "on", ">secret", *rules)
     restricted = Address(first.host, first.port, "secret", "importer")
-    wait_until(lambda: [each.port for each in nodes_of(restricted)] == cluster.ports, "it can use both nodes")
+    wait_until(lambda: [each.port for each in nodes_of(restricted)] == cluster.ports[:2], "it can use both nodes")

@@ -1,4 +1,4 @@
-"""A member that stops or starts while the tools query the cluster is not taken for one with a wrong address."""
+"""The tools find each member's own address, and do not take one that stops or starts for one with a wrong address."""
 
 from __future__ import annotations
 
@@ -78,3 +78,22 @@ def test_a_relayed_report_is_no_fault_of_a_node_that_was_starting(
 def test_a_node_that_has_just_started_need_not_have_links(summary_of, uptime_s: int, is_advised: bool) -> None:
     summary = summary_of([{"uptime_in_seconds": str(uptime_s), "not_ready_reason": "no leader"}], is_linked=False)
     assert (bool(advice_about_n2(summary)), summary.healthy) == (is_advised, False)
+
+
+@pytest.mark.parametrize(("is_reachable", "expected"), [(True, "pod-1"), (False, "service")])
+def test_a_load_balancer_with_tls_is_not_taken_for_the_node_behind_it(
+    monkeypatch: pytest.MonkeyPatch, is_reachable: bool, expected: str
+) -> None:
+    members = [replace(member(n), host=f"pod-{n}", port=6379, tls_port=6379, cluster_port=7379) for n in (1, 2)]
+    view, service = status(members, [shard(0, "n1")]), Address.parse("rediss://service:6379")
+    lines = [f"{redis_id('c', 'n1')} pod-1:7379@1 myself,master", f"{redis_id('c', 'n2')} pod-2:7379@1 master"]
+
+    def query_node(address: Address, _slow: int = 0, *, lists_nodes: bool = False) -> NodeStatus:
+        if address.host == "pod-1" and not is_reachable:
+            return NodeStatus(str(address), str(address), RESET, endpoint=address)
+        name = "n2" if address.host == "pod-2" else "n1"
+        info = {"cluster_id": "c", "run_id": name} | parse_info(info_text(replace(view, node=name)))
+        return NodeStatus(str(address), name, info=info, cluster_nodes=lines * lists_nodes, endpoint=address)
+
+    monkeypatch.setattr(overview, "query_node", query_node)
+    assert [overview.own_address(node, service).host for node in overview.gather(service)] == [expected, "pod-2"]
