@@ -190,20 +190,23 @@ def test_a_login_over_https_says_why_it_has_failed(browser: Browser, tmp_path: P
 
 
 def test_a_selected_slow_command_outlasts_refreshes(browser: Browser) -> None:
-    def mouse(kind: str, x: float) -> None:
+    cell = "[...document.querySelectorAll('#slow td')].find(each => each.textContent == 'SET first 1')"
+
+    def mouse(kind: str, edge: str) -> None:
+        """Any refresh can move the cell, because the parts above it change."""
+        box = browser.evaluate(f"{cell}.scrollIntoView(); {cell}.getBoundingClientRect().toJSON()")
+        x = box["left"] + 2 if edge == "left" else box["right"] - 2
         browser.call("Input.dispatchMouseEvent", type=kind, x=x, y=box["y"] + 12, button="left", clickCount=1)
 
     with opened(browser, slowlog_log_slower_than=0) as client:
         client.set("first", "1")
         browser.wait_for("#slow", "SET first 1")
-        cell = "[...document.querySelectorAll('#slow td')].find(each => each.textContent == 'SET first 1')"
         wait_for_refresh(browser)
-        box = browser.evaluate(f"{cell}.scrollIntoView(); {cell}.getBoundingClientRect().toJSON()")
-        mouse("mousePressed", box["left"] + 2)
+        mouse("mousePressed", "left")
         client.set("second", "2")
         browser.wait_for("#paused", "not updated")
-        mouse("mouseMoved", box["right"] - 2)
-        mouse("mouseReleased", box["right"] - 2)
+        mouse("mouseMoved", "right")
+        mouse("mouseReleased", "right")
         wait_for_refresh(browser)
         assert browser.evaluate("getSelection().toString()") == "SET first 1"
         browser.evaluate("getSelection().empty()")
