@@ -73,6 +73,6 @@ def test_a_trial_detects_a_lost_acknowledged_write(tmp_path: Path) -> None:
 def test_a_trial_detects_an_error_on_a_client_that_the_fault_should_not_affect(tmp_path: Path) -> None:
     with Trial(tmp_path / "cluster", shards=1, network="plain") as trial:
         for node in trial.cluster.nodes:
-            node.call("CONFIG", "SET", "cluster-timeout-ms", "100")  # less than an election takes
+            node.call("CONFIG", "SET", "cluster-timeout-ms", "100")  # less than the election timeout
         with pytest.raises(AssertionError, match="which was spared, saw"):
-            trial.cycle("kill the leader", 1.0)
+            trial.cycle("pause the leader", 1.0)
