@@ -4,7 +4,7 @@ The node's standard input is a socket to which the program never writes. When th
 kernel closes the socket and the node stops. A fork of the program may keep the socket open, so the node also checks its
 parent's process id.
 
-The node reports on the same socket that it is loading its data or listening, so startup does not depend on passwords,
+The node reports on the same socket that it is loading its data or has started, so startup does not depend on passwords,
 TLS or ACL rules. Secret options reach it through its environment, because every user of the machine can read its
 arguments.
 """
@@ -46,7 +46,7 @@ _TEMPORARY_OPTIONS: Final = {"disk-headroom-bytes": "16mb", "journal-segment-byt
 _TRIES: Final = 5  # attempts with new ports, in case another process takes one first
 _POLL_S: Final = 1.0
 _LOADING: Final = b"0"
-_LISTENING: Final = b"1"
+_STARTED: Final = b"1"
 _open_channels: set[socket.socket] = set()  # keeps a node running when its `Server` is garbage collected
 
 
@@ -180,7 +180,7 @@ class Server:
                 launch.command("respkv.embedded", temporary, "server", *flags),
                 stdin=theirs.fileno(), stdout=output, stderr=output, start_new_session=True, env=environment,
             )  # fmt: skip
-        if not _wait_until_listening(process, self._channel, self._tunables.embedded_start_timeout_s):
+        if not _wait_until_started(process, self._channel, self._tunables.embedded_start_timeout_s):
             logged = log.read_bytes()[log_offset:].decode(errors="replace").strip()
             raise ServerError(logged or f"the node exited with status {process.returncode}")
 
@@ -237,10 +237,10 @@ def _flags_and_environment(given: dict[str, str]) -> tuple[list[str], dict[str, 
     return flags, inherited | {variables[name]: value for name, value in given.items() if name in variables}
 
 
-def _wait_until_listening(
+def _wait_until_started(
     process: subprocess.Popen[bytes], channel: socket.socket, timeout_s: float, clock: Clock = SYSTEM_CLOCK
 ) -> bool:
-    """Waits until the node reports on `channel` that it is listening; returns False if it exits instead.
+    """Waits until the node reports on `channel` that it has started; returns False if it exits instead.
 
     Raises ServerError if it reports nothing for `timeout_s`.
     """
@@ -250,7 +250,7 @@ def _wait_until_listening(
         if clock.now() > deadline:
             raise ServerError(f"the node did not start within {timeout_s:g} seconds")
         with suppress(TimeoutError, subprocess.TimeoutExpired):
-            if (report := channel.recv(1)) == _LISTENING:
+            if (report := channel.recv(1)) == _STARTED:
                 return True
             if report == _LOADING:
                 deadline = clock.now() + timeout_s
@@ -302,7 +302,7 @@ def _main(words: list[str]) -> int:
     try:
         given = dict(flag.removeprefix("--").split("=", 1) for flag in flags)
         with suggestions.command_line():  # without its address, a suggested command would go to another server
-            return server.run(given, partial(report, _LISTENING), partial(report, _LOADING))
+            return server.run(given, partial(report, _STARTED), partial(report, _LOADING))
     except ConfigError as error:
         return refuse(error)
 

@@ -27,7 +27,7 @@ def known_flags() -> set[str]:
 
 def run(
     flags: Mapping[str, str],
-    on_listening: Callable[[], None] = lambda: None,
+    on_started: Callable[[], None] = lambda: None,
     on_progress: Callable[[], None] = lambda: None,
 ) -> int:
     """Runs a node in the foreground and returns the exit status. Raises ConfigError.
@@ -55,7 +55,7 @@ def run(
         raise ConfigError("log-file", f"{loaded.log_file}: {error.strerror}") from None
     _check_options(loaded)
     preflight.create_directory(loaded)
-    return node.run(loaded, on_listening, on_progress)
+    return node.run(loaded, on_started, on_progress)
 
 
 def check(flags: Mapping[str, str]) -> int:

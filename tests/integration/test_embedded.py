@@ -15,6 +15,7 @@ import pytest
 import redis
 
 import respkv
+from respkv.admin.probe import readiness_problem
 from respkv.constants.tunables import TUNABLES_VARIABLE
 from tests.crash.harness.isolated import isolated, unavailable_reason
 from tests.support.cluster import ROOT, wait_until
@@ -32,6 +33,11 @@ def test_the_server_runs_only_inside_its_with_block() -> None:
     assert not server.directory.exists()
     with pytest.raises(redis.ConnectionError):
         client.ping()
+
+
+def test_every_shard_has_its_leader_when_the_constructor_returns() -> None:
+    with respkv.Server(cluster_shards=8) as server:
+        assert readiness_problem(server.address, 10) is None
 
 
 @pytest.mark.slow
@@ -173,7 +179,7 @@ def test_an_explicit_directory_survives_the_exit_of_the_program(
 @pytest.mark.slow
 def test_temporary_data_is_removed_if_the_program_exits_during_startup(tmp_path: Path) -> None:
     program = (
-        "import os; from respkv import embedded as e; e._wait_until_listening = lambda *_: os._exit(0); e.Server()"
+        "import os; from respkv import embedded as e; e._wait_until_started = lambda *_: os._exit(0); e.Server()"
     )
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, env=os.environ | {"TMPDIR": str(tmp_path)}, check=True)
     wait_until(lambda: not list(tmp_path.iterdir()), "the end of the data", 30)

@@ -72,7 +72,7 @@ def test_a_node_logs_what_it_waits_for_after_loading(tmp_path: Path) -> None:
 def test_an_embedded_server_may_load_for_longer_than_its_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    loaded, time, wait_until_listening = tmp_path / "loaded", ManualTime(), embedded._wait_until_listening
+    loaded, time, wait_until_started = tmp_path / "loaded", ManualTime(), embedded._wait_until_started
 
     def wait_on_manual_time(process: Popen[bytes], channel: socket, timeout_s: float) -> bool:
         """Lets each of the node's reports take most of the timeout, and ends the loading after several."""
@@ -85,10 +85,10 @@ def test_an_embedded_server_may_load_for_longer_than_its_timeout(
                 loaded.touch()
             return channel.recv(size_bytes)
 
-        return wait_until_listening(process, Mock(recv=receive), timeout_s, time.clock)
+        return wait_until_started(process, Mock(recv=receive), timeout_s, time.clock)
 
     wait = f"while not os.path.exists({str(loaded)!r}): time.sleep(0.02)"
-    monkeypatch.setattr(embedded, "_wait_until_listening", wait_on_manual_time)
+    monkeypatch.setattr(embedded, "_wait_until_started", wait_on_manual_time)
     monkeypatch.setenv(TUNABLES_VARIABLE, '{"start_progress_s": 0.05}')
     monkeypatch.setenv("PYTHONPATH", path_with_slow_store(tmp_path, wait))
     with respkv.Server(tmp_path / "data") as server, server.client() as client:
