@@ -1,7 +1,7 @@
 """*Folding* replaces a chain with one base record of the same value.
 
-A delta leaves what it deletes or overwrites in the earlier records of its chain, which compaction must keep. The tree
-of a large sorted set also keeps a removed member's score, and a prefix of it, for as long as they are a page's bound.
+A delta leaves what it deletes or overwrites in the earlier records of its chain, which compaction must keep. A page's
+bound also keeps a prefix of a sorted set's removed member, with its score, or a removed group's or consumer's name.
 All replicas must have the same records, so the leader folds, and the log carries the result like any other write.
 """
 
@@ -16,16 +16,18 @@ from typing import Final
 
 from respkv.keyspace.collections.pages import Bound, Page
 from respkv.keyspace.collections.rank_pages import Ranks
+from respkv.keyspace.collections.rows import FIRST, Rows
 from respkv.keyspace.collections.tree import Path, Root, TreeNode, count_items
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import PAGES_BUCKET, page_key
-from respkv.keyspace.values import BLOOM, SORTED_SET, STRING, TREE_FLAG
+from respkv.keyspace.values import BLOOM, SORTED_SET, STREAM, STRING, TREE_FLAG
 from respkv.storage.engine import Reader
 
 EXAMINED_PAGES_MAX: Final = 1024
 FOLDED_PAGES_MAX: Final = 64
-_BY_SCORE: Final = 1  # the tree order whose bounds come from members
+_BY_NAME: Final = 1  # the tree order whose bounds come from members, or from groups and consumers
+_LEAST_BOUNDS: Final[dict[int, Bound]] = {SORTED_SET | TREE_FLAG: (-inf, b""), STREAM | TREE_FLAG: FIRST}
 _SCORE: Final = Struct("<d")
 
 _Place = tuple[int, int, tuple[int, ...]]
@@ -58,9 +60,9 @@ def fold_keys(db: Db, keys: list[bytes]) -> list[int]:
 def fold_tree(db: Db, collection_id: bytes, cursor: list[bytes]) -> list[bytes]:
     """Folds a part of a large collection. Returns the next `cursor`, which is empty at the start and at the end.
 
-    Concurrent writes cannot make it miss anything. It first visits the bounds of a sorted set in their own order,
-    because splits and merges move them between pages; the cursor is then a score and a member prefix. Next it visits
-    the pages by number, 0 being the root: a page keeps its number, and a new one gets a higher number.
+    Concurrent writes cannot make it miss anything. It first visits the bounds of a sorted set or stream in their own
+    order, because splits and merges move them between pages; the cursor is then a score, if any, and a prefix. Next it
+    visits the pages by number, 0 being the root: a page keeps its number, and a new one gets a higher number.
     """
     name = db.written.get(page_key(collection_id, 0), PAGES_BUCKET)
     if name is None or db.hidden.covers(name.value) or db.remove_expired(name.value):
@@ -69,11 +71,18 @@ def fold_tree(db: Db, collection_id: bytes, cursor: list[bytes]) -> list[bytes]:
     if value is None or not isinstance(value.root, Root) or value.root.collection_id != collection_id:
         return []
     tree = _Tree(db, value, value.root)
-    if len(cursor) == 1 or value.root.type != SORTED_SET | TREE_FLAG:
+    first = _LEAST_BOUNDS.get(value.root.type | TREE_FLAG)
+    if len(cursor) == 1 or first is None or not value.root.tops[_BY_NAME].numbers:
         number = tree.fold(int(cursor[0]) if len(cursor) == 1 else 0)
         return [b"%d" % number] if number else []
-    bound = tree.renew_bounds((_SCORE.unpack(cursor[0])[0], cursor[1]) if cursor else (-inf, b""))
-    return [_SCORE.pack(bound[0]), bound[1]] if isinstance(bound, tuple) else [b"0"]
+    if cursor:
+        first = (_SCORE.unpack(cursor[0])[0], cursor[1]) if cursor[0] else cursor[1]
+    match tree.renew_bounds(first):
+        case (score, prefix):
+            return [_SCORE.pack(score), prefix]
+        case bytes() as key:
+            return [b"", key]
+    return [b"0"]
 
 
 def _collection(db: Db, key: bytes) -> Collection | None:
@@ -116,24 +125,24 @@ class _Tree:
         return first
 
     def _renew_bound(self, steps: tuple[int, ...], at: int) -> None:
-        path, leaf = self._descend(_BY_SCORE, (*steps, at))
-        assert isinstance(leaf, Ranks)
+        path, leaf = self._descend(_BY_NAME, (*steps, at))
+        assert isinstance(leaf, Ranks | Rows)
         old = path[len(steps)][0].bounds[at]
-        if leaf.members and (new := leaf.own_bound(old)) != old:
-            node = self._rewrite(_BY_SCORE, steps)
+        if len(leaf) and (new := leaf.own_bound(old)) != old:
+            node = self._rewrite(_BY_NAME, steps)
             assert isinstance(node, TreeNode)
             node.bounds[at] = new
 
     def _find(self, target: Bound) -> tuple[tuple[int, ...], Bound | None]:
         """Returns the steps to the leaf whose range has `target`, and the bound of the next leaf."""
-        node, steps, following = self._root.tops[_BY_SCORE], list[int](), None
+        node, steps, following = self._root.tops[_BY_NAME], list[int](), None
         while True:
             steps.append(at := bisect_right(node.bounds, target, 1) - 1)
             if at + 1 < len(node):
                 following = node.bounds[at + 1]
             if not node.height:
                 return tuple(steps), following
-            child = self._db.pages.child(self._root, _BY_SCORE, node, at)
+            child = self._db.pages.child(self._root, _BY_NAME, node, at)
             assert isinstance(child, TreeNode)
             node = child
 

@@ -178,9 +178,7 @@ def test_an_explicit_directory_survives_the_exit_of_the_program(
 
 @pytest.mark.slow
 def test_temporary_data_is_removed_if_the_program_exits_during_startup(tmp_path: Path) -> None:
-    program = (
-        "import os; from respkv import embedded as e; e._wait_until_started = lambda *_: os._exit(0); e.Server()"
-    )
+    program = "import os; from respkv import embedded as e; e._wait_until_started = lambda *_: os._exit(0); e.Server()"
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, env=os.environ | {"TMPDIR": str(tmp_path)}, check=True)
     wait_until(lambda: not list(tmp_path.iterdir()), "the end of the data", 30)
 

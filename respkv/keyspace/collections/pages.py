@@ -203,6 +203,12 @@ def _pieces(size: int, size_max: int) -> int:
     return 1 if size <= size_max else max(2, -int(-size // (size_max * _SPLIT_FILL)))
 
 
+def separator(before: bytes, after: bytes) -> bytes:
+    """The shortest prefix of `after` that sorts above `before`. `before` must be less than `after`."""
+    same = next((at for at, (one, other) in enumerate(zip(before, after, strict=False)) if one != other), len(before))
+    return after[: same + 1]
+
+
 def cuts(count: int, pieces: int) -> list[tuple[int, int]]:
     """The start and end indexes that divide `count` items into `pieces` equal slices."""
     ends = [count * number // pieces for number in range(pieces + 1)]

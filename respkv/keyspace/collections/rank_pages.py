@@ -23,6 +23,7 @@ from respkv.keyspace.collections.pages import (
     cuts,
     encode,
     replayed,
+    separator,
 )
 from respkv.keyspace.suspension import Check
 from respkv.storage.record import Record
@@ -115,7 +116,7 @@ class Ranks(Page):
         for start, end in cuts(len(self.members), count):
             member = self.members[start]
             if start and self.scores[start - 1] == self.scores[start]:
-                member = _separator(self.members[start - 1], member)
+                member = separator(self.members[start - 1], member)
             elif start:
                 member = b""
             piece = Ranks(self.type, b"", self.scores[start:end], self.members[start:end])
@@ -131,10 +132,4 @@ class Ranks(Page):
         score, member = self.scores[0], self.members[0]
         if score != old[0]:
             return score, b""
-        return old if member.startswith(old[1]) else (score, _separator(old[1], member))
-
-
-def _separator(before: bytes, after: bytes) -> bytes:
-    """The shortest prefix of `after` that sorts above `before`. `before` must be less than `after`."""
-    same = next((at for at, (one, other) in enumerate(zip(before, after, strict=False)) if one != other), len(before))
-    return after[: same + 1]
+        return old if member.startswith(old[1]) else (score, separator(old[1], member))

@@ -23,6 +23,7 @@ from respkv.keyspace.collections.pages import (
     decode,
     encode,
     replayed,
+    separator,
 )
 from respkv.keyspace.collections.pending import PendingIndex
 from respkv.keyspace.collections.tree import Root, TreeNode
@@ -108,6 +109,11 @@ class Rows(Page):
             (self.keys[start], Rows(self.type, b"", self.keys[start:end], self.rows[start:end]))
             for start, end in cuts(len(self.keys), count)
         ]
+
+    def own_bound(self, old: Bound) -> Bound:
+        """Returns a replacement for the page's lower bound `old` that reveals nothing but its first key."""
+        assert isinstance(old, bytes)
+        return old if self.keys[0].startswith(old) else separator(old, self.keys[0])
 
 
 class StreamRoot(Root):

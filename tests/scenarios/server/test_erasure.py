@@ -217,6 +217,104 @@ def test_flushed_values_are_erased(engine: str, command: str) -> None:
         assert holders(directory_of(sim, "a"), SECRETS) == {}
 
 
+def in_group(client: redis.Redis, key: str, group: str, consumer: str, count: int) -> None:
+    add_entries(client, key, others(count))
+    client.xgroup_create(key, group, "0")
+    client.xreadgroup(group, consumer, {key: ">"})
+
+
+def streams(size: str, count: int) -> dict[str, tuple[Step, Step]]:
+    return {
+        f"{size} group": (lambda c, k, s: in_group(c, k, s, "c", count), lambda c, k, s: c.xgroup_destroy(k, s)),
+        f"{size} consumer": (
+            lambda c, k, s: in_group(c, k, "g", s, count),
+            lambda c, k, s: c.xgroup_delconsumer(k, "g", s),
+        ),
+    }
+
+
+def related(name: str) -> list[str]:
+    return [f"{name}{number}" for number in range(50)]
+
+
+def add_consumers(client: redis.Redis, key: str, name: str) -> None:
+    add_entries(client, key, others(100))
+    client.xgroup_create(key, "g", "0")
+    for consumer in (*others(50), *related(name)):
+        client.xreadgroup("g", consumer, {key: ">"}, count=1)
+
+
+def add_groups(client: redis.Redis, key: str, name: str) -> None:
+    add_entries(client, key, others(1))
+    for group in (*others(50), *related(name)):
+        client.xgroup_create(key, group, "0")
+        client.xreadgroup(group, "c", {key: ">"})
+
+
+def set_large_hash(client: redis.Redis, _key: str, name: str) -> None:
+    add_fields(client, name, others(300))
+
+
+def set_name(client: redis.Redis, _key: str, name: str) -> None:
+    client.set(name, "value")
+
+
+NAMES: dict[str, tuple[Step, Step]] = {
+    "deleted": (set_name, lambda c, _, s: c.delete(s)),
+    "expired": (set_name, lambda c, _, s: c.pexpire(s, 1)),
+    "renamed": (set_name, lambda c, k, s: c.rename(s, k)),
+    "deleted hash": (set_large_hash, lambda c, _, s: c.delete(s)),
+    "expired hash": (set_large_hash, lambda c, _, s: c.pexpire(s, 1)),
+    "renamed hash": (set_large_hash, lambda c, k, s: c.rename(s, k)),
+    "timers": (lambda c, k, s: (set_large_hash(c, k, s), c.hexpire(s, 9000, "0")), lambda c, _, s: c.delete(s)),
+    "popped": (lambda c, _, s: c.rpush(s, "job"), lambda c, _, s: c.blpop(s)),
+    **streams("small", 3),
+    **streams("large", 300),
+    "many consumers": (add_consumers, lambda c, k, s: [c.xgroup_delconsumer(k, "g", each) for each in related(s)]),
+    "many groups": (add_groups, lambda c, k, s: [c.xgroup_destroy(k, each) for each in related(s)]),
+    "indexed": (lambda c, _, s: c.hset(f"doc:{s}", "text", "word"), lambda c, _, s: c.delete(f"doc:{s}")),
+}
+
+
+@pytest.mark.parametrize(("nodes", "shards"), [(1, 1), pytest.param(3, 2, marks=pytest.mark.campaign)])
+def test_the_names_of_deleted_keys_groups_and_consumers_leave_all_files(nodes: int, shards: int) -> None:
+    secrets = {name: noise(name).encode() for name in NAMES}
+    with Sim(nodes=nodes, shards=shards, tunables=SMALL_PAGES) as sim:
+        client = sim.client(sim.running[-1])
+        client.execute_command("FT.CREATE i PREFIX 1 doc: SCHEMA text TEXT")
+        for step in (0, 1):
+            for name, steps in NAMES.items():
+                steps[step](client, name, noise(name))
+            sim.run(0.5)
+        assert holders(directory_of(sim, sim.running[-1]), secrets).keys() == NAMES.keys()
+        for node in sim.running[::-1]:
+            assert erase(sim, node) == "ok"
+            assert holders(directory_of(sim, node), secrets) == {}
+
+
+def test_a_stream_finds_its_consumers_after_the_bounds_of_its_pages_were_renewed(monkeypatch) -> None:
+    monkeypatch.setattr("respkv.keyspace.folding.FOLDED_PAGES_MAX", 2)
+    names = others(400)
+    with Sim(nodes=1, tunables=SMALL_PAGES) as sim:
+        client = sim.client("a")
+        client.xgroup_create("s", "g", mkstream=True)
+        sim.call("a", "XADD plain * f v")
+
+        def create(consumers: list[str]) -> list[int]:
+            with client.pipeline() as transaction:
+                for each in consumers:
+                    transaction.xgroup_createconsumer("s", "g", each)
+                return transaction.execute()
+
+        create(names)
+        for each in names[:200]:
+            client.xgroup_delconsumer("s", "g", each)
+        assert erase(sim, "a") == "ok"
+        assert holders(directory_of(sim, "a"), {each: each.encode() for each in names[:200]}) == {}
+        assert create(names[100:]) == [1] * 100 + [0] * 200
+        assert [each["name"].decode() for each in client.xinfo_consumers("s", "g")] == sorted(names[100:])
+
+
 def test_keys_that_have_expired_but_were_not_removed_are_erased(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("respkv.shard.pipeline.jobs.expiry.ActiveExpiry.tick", lambda _self: None)
     with Sim(nodes=1, tunables=SMALL_PAGES) as sim:
@@ -245,12 +343,13 @@ def test_an_open_view_of_rocksdb_delays_the_erasure() -> None:
 @pytest.mark.slow
 def test_index_files_lose_deleted_terms_and_vectors() -> None:
     vectors = [random.Random(number).randbytes(24) for number in range(1100)]
-    secrets = {"term": noise("term").encode(), "vector": vectors[0]}
+    secrets = {"term": noise("term").encode(), "vector": vectors[0], "key": noise("key").encode()}
     with Sim(nodes=1, tunables=Tunables(index_save_bytes_min=0, index_save_every_s=1.0)) as sim:
         sim.call("a", "FT.CREATE i SCHEMA t TAG v VECTOR HNSW 6 TYPE UINT8 DIM 24 DISTANCE_METRIC L2")
         with sim.client("a").pipeline() as transaction:
             for number, vector in enumerate(vectors):
-                transaction.hset(str(number), mapping={"t": "common" if number else secrets["term"], "v": vector})
+                key, term = (str(number), "common") if number else (secrets["key"], secrets["term"])
+                transaction.hset(key, mapping={"t": term, "v": vector})
             transaction.execute()
 
         def in_index_files() -> set[str]:
@@ -259,7 +358,7 @@ def test_index_files_lose_deleted_terms_and_vectors() -> None:
 
         sim.run(30)
         assert in_index_files() == secrets.keys()
-        sim.call("a", "DEL 0")
+        sim.call("a", ["DEL", secrets["key"]])
         assert erase(sim, "a") == "ok"
         sim.run(30)
         assert list(directory_of(sim, "a").rglob("*.index"))
