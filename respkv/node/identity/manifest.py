@@ -301,7 +301,7 @@ def _check_against_configuration(directory: Path, topology: Topology, stored: Ma
     is_another_node = stored.node != node and stored.members == blank.members
     if is_another_node and _lists_as_peer(directory, stored.node, len(stored.placement)):
         # An earlier version, which ignores the manifest, has run the directory as a peer of the manifest's owner.
-        # After a restore, peers do not vouch for a directory by its journal's id, so it has to count as a replacement.
+        # After a restore, peers do not recognize a directory by its journal's id, so it has to count as a replacement.
         stored = replace(_infer(directory, blank, replaces=bool(stored.restored_from)), cluster=stored.cluster)
     wanted = assigned(stored, topology, node)
     if stored == wanted:

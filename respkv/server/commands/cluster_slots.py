@@ -14,7 +14,9 @@ from respkv.keyspace.keys import Keys
 from respkv.replies import errors
 from respkv.replies.reply import Reply
 from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.inspections import require_caught_up
 from respkv.server.routing import SlotRouter
+from respkv.shard.handle import ShardHandle
 from respkv.shard.state.machine import Machine
 
 _cluster = partial(command, kind="server", flags="stale", group="cluster", since="3.0.0")
@@ -74,10 +76,11 @@ def _local_keys(call: Call, router: SlotRouter, slot: int) -> Keys | None:
             return None
         if machine is None or router.is_copying(handle.shard):
             router.check_owner(call.session, slot)
-    return None if machine is None else _keys(call, machine)
+    return None if machine is None else _keys(call, handle, machine)
 
 
-def _keys(call: Call, machine: Machine) -> Keys:
+def _keys(call: Call, handle: ShardHandle, machine: Machine) -> Keys:
+    require_caught_up(call, handle)
     machine.update_read_time()
     return machine.db.database(call.session.database).keys
 
@@ -162,7 +165,7 @@ def _counts(call: Call, router: SlotRouter) -> dict[int, int]:
     found = {}
     for handle in router.owning_handles:
         if handle.state.reader is not None and router.owner(router.topology.shards[handle.shard]) == router.node:
-            counts = _keys(call, handle.state.reader).by_slot()
+            counts = _keys(call, handle, handle.state.reader).by_slot()
             for first, last in router.topology.ranges(handle.shard):
                 found.update({slot: counts[slot] for slot in range(first, last + 1)})
     return dict(sorted(found.items()))

@@ -17,7 +17,7 @@ from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
 from respkv.server.dispatch.shards import entrance
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.handle import ShardHandle
-from respkv.shard.protocol.operations import COUNT_OP, COUNT_SINCE_PROTOCOL
+from respkv.shard.protocol.operations import COUNT_OP, COUNT_SINCE_PROTOCOL, barrier_read
 
 
 def have_leaders(call: Call, sources: MetricSources) -> bool:
@@ -26,19 +26,20 @@ def have_leaders(call: Call, sources: MetricSources) -> bool:
     return all(router.reachable_leader(router.topology.shards[each.shard]) for each in _covered(call, sources))
 
 
-def can_ask_leaders(call: Call, sources: MetricSources) -> bool:
-    """A script cannot wait, and an older peer would close the link."""
-    protocols = (link.greeting.protocol for link in sources.peers.links.values())
-    return not isinstance(call, ScriptCall) and all(protocol >= COUNT_SINCE_PROTOCOL for protocol in protocols)
-
-
 def ask_leaders(call: MultiStepCall, sources: MetricSources) -> Steps[dict[str, str]]:
     """Returns the fields of the section. Raises the RespError of a shard that is unavailable."""
-    replies = yield call.gather([(entrance(call, each), [COUNT_OP]) for each in _covered(call, sources)])
+    are_counted = _can_leaders_count(sources)
+    read = [COUNT_OP] if are_counted else barrier_read()
+    replies = yield call.gather([(entrance(call, each), read) for each in _covered(call, sources)])
     yield from call.proceed()
     if failure := first_error(replies):
         raise failure
-    return _fields(replies)
+    return _fields(replies) if are_counted else count_locally(call, sources)
+
+
+def _can_leaders_count(sources: MetricSources) -> bool:
+    """An older peer would close the link."""
+    return all(link.greeting.protocol >= COUNT_SINCE_PROTOCOL for link in sources.peers.links.values())
 
 
 def count_locally(call: Call, sources: MetricSources) -> dict[str, str]:

@@ -6,7 +6,7 @@ Times are in seconds on the monotonic clock.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Final
 
 from respkv.acl.user import User
@@ -32,11 +32,11 @@ class Session:
     # An instance with over 30 attributes would otherwise get a dictionary of its own, which is larger and slower.
     __slots__ = (
         "address", "authenticated", "blocked", "claims_reserve", "cluster_view", "commands", "created_at", "database",
-        "expects_debugger", "id", "is_behind", "is_tls", "is_unix", "known_masters", "last_args", "last_at",
+        "expects_debugger", "id", "is_tls", "is_unix", "known_masters", "last_args", "last_at",
         "late_batches", "lib_name", "lib_version", "local_address", "logged_in", "map_generation", "monitors", "name",
-        "no_evict", "no_touch", "opened_generation", "protocol", "readonly", "received_bytes", "refused_generation",
-        "replconf", "reply_mode", "sent_bytes", "subscriptions", "tracker", "transaction", "unblock_tentative", "user",
-        "watched",
+        "no_evict", "no_touch", "opened_generation", "poll_inspection", "protocol", "readonly", "received_bytes",
+        "refused_generation", "replconf", "reply_mode", "sent_bytes", "shards_behind", "subscriptions", "tracker",
+        "transaction", "unblock_tentative", "user", "watched",
     )  # fmt: skip
 
     def __init__(self, *, cluster_view: bool, user: User, authenticated: bool, client_id: int | None = None) -> None:
@@ -62,7 +62,9 @@ class Session:
         # One callback per command that CLIENT UNBLOCK can end, oldest first. True ends the command with an error.
         self.blocked: list[Callable[[bool], None]] = []
         self.unblock_tentative: Callable[[bool], None] | None = None  # for one that the leader may be about to queue
-        self.is_behind: Callable[[], bool] | None = None  # while a command waits (`respkv.server.dispatch.inspections`)
+        # The running wait of `respkv.server.dispatch.inspections`, and the result of the last one.
+        self.poll_inspection: Callable[[], frozenset[int] | None] | None = None
+        self.shards_behind: Container[int] = ()
         self.reset(user=user, authenticated=authenticated)
 
     @property

@@ -15,7 +15,7 @@ from respkv.shard.protocol.runs import command_of
 
 SAMPLE_COMMANDS: Final = 4
 GROWTH_MAX: Final = 8
-"""How many commands one timed command vouches for. The next may have larger keys."""
+"""How many commands one timed command stands for. The next may have larger keys."""
 # Redis calls these fast, but here they process a whole string, and no limit on replies bounds that work.
 _ON_WHOLE_STRINGS: Final = frozenset((b"DELEX", b"DELIFEQ", b"DIGEST", b"MOVE", b"RENAMENX"))
 

@@ -8,6 +8,7 @@ import pytest
 
 from respkv.constants.tunables import Tunables
 from respkv.raft.messages import ACK, APPEND, PREVOTE
+from respkv.server.commands import info_keyspace
 from respkv.shard.protocol.messages import FORWARDED, VOUCH
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
@@ -235,6 +236,27 @@ def test_info_counts_it_on_every_node_and_health_checks_do_not_wait():
         acks.release()
         assert all(b"db0:keys=1," in each.reply() for each in counts)
         assert slot.reply() == 1
+
+
+def test_info_counts_it_on_a_leader_that_has_a_peer_of_the_previous_release(monkeypatch):
+    monkeypatch.setattr(info_keyspace, "COUNT_SINCE_PROTOCOL", 1000)
+    expected = b"# Keyspace\r\ndb0:keys=2,expires=0,avg_ttl=0\r\n"
+    read_after_unreported_commit("lease", "a", "INFO keyspace", expected, write="SET other new")
+
+
+@pytest.mark.parametrize("count", ["COUNTKEYSINSLOT 12539", "GETKEYSINSLOT 12539 9", "SLOT-STATS ORDERBY key-count"])
+def test_a_slot_count_fails_on_a_leader_that_cannot_learn_of_it(count):
+    with Sim(tunables=FIXED_LEADERS) as sim, sim.connect("a", cluster_view=True) as client:
+        acks = sim.hold(ACK, targets="a")
+        assert sim.call("b", "SET key new") == b"OK"
+        sim.isolate("a")
+        client.send(f"CLUSTER {count}")
+        assert str(client.reply()).startswith("CLUSTERDOWN this node's replica of shard 0 is not known")
+        acks.release()
+        sim.heal()
+        sim.wait_ready()
+        client.send("CLUSTER COUNTKEYSINSLOT 12539")
+        assert client.reply() == 1
 
 
 @finds("info_counts_locally", "keyless_read_ignores_vouches")

@@ -85,7 +85,11 @@ def locks_outlive_term(replace: Replace) -> None:
 
 @mutation("INFO counts the keys of the node's own replicas")
 def info_counts_locally(replace: Replace) -> None:
-    replace(info_keyspace, "can_ask_leaders", lambda *_: False)
+    def count(call: Any, sources: Any) -> Any:
+        yield from call.proceed()
+        return info_keyspace.count_locally(call, sources)
+
+    replace(info_keyspace, "ask_leaders", count)
 
 
 @mutation("CLUSTER COUNTKEYSINSLOT and DEBUG do not wait for acknowledged entries")

@@ -128,7 +128,7 @@ class OutcomeServer:
         request, term, after = batch
         match = evidence.matches.get(request)
         if match is not None and match.term == term and match.entry_index > after:
-            # The leader's reads must show it. They wait for what a follower commits earlier, after a vouch.
+            # A follower may report a committed entry, because the leader has applied it or locked its keys.
             visible = group.applied if group.leader else group.commit
             return (request, APPLIED, match.replies) if match.entry_index <= visible else None
         if after < evidence.floor and term <= (group.log.term_at(evidence.floor) or 0):

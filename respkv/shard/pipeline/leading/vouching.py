@@ -1,8 +1,8 @@
 """Lets the follower that has forwarded a write commit it, which saves the client a round trip.
 
 With at most three voters, the leader and one follower are a majority. So once the leader has synced an entry, it
-*vouches* for it: it sends its durable index to each follower whose clients wait for the entry. That follower commits
-the entry when it has synced it too, and takes the replies from it. The leader still commits and responds as usual.
+*vouches* for it: it sends the entry's index to each follower whose clients wait for it. That follower commits the
+entry when it has synced it too, and takes the replies from it. The leader still commits and responds as usual.
 
 A client may then have its reply before the leader has applied the write. So the leader locks the keys of every entry
 that it has vouched for (`respkv.shard.state.locks`). Executions need no locks, because they see the entries in flight.
