@@ -34,6 +34,7 @@ class Read:
     ticket: float  # see `respkv.raft.confirmation`; `NEVER` if its request has confirmed the leader
     vouched: int  # `Locks.vouched` at its arrival
     deferred_at: int = -1  # the applied index at which it last had to wait for an entry in flight
+    retry_at: float = 0.0  # after its large value was corrupt
     fetch: Fetch | None = None  # the last one for which it has waited
     is_paced: bool = False  # it was queued behind cold reads
     cold_attempts: int = 0

@@ -82,6 +82,7 @@ log = structlog.get_logger()
 
 ATTEMPTS_MAX: Final = 32
 """A read that has been cold this often goes through the log, where it is suspended and so keeps its progress."""
+CORRUPT_RETRY_S: Final = 0.05  # without a pause, the attempts at a corrupt large value would be a busy loop
 _PREFETCHES_MAX: Final = 4  # per read, whose data may not fit into memory
 LONG_WAIT_S: Final = 0.02
 SHARED_REQUESTS_MAX: Final = 8
@@ -363,6 +364,7 @@ class Reads:
     def _on_corruption(self, read: Read, corruption: Damaged) -> None:
         """Requeues a large read until its data is repaired or an intact replica leads, or else fails it."""
         if self._has_intact_copy(corruption):
+            read.retry_at = self._batcher.now() + CORRUPT_RETRY_S
             self.waiting.append(read)
         else:
             read.answer(errors.corrupt_value(str(corruption)))
@@ -398,7 +400,7 @@ class Reads:
                 result = ReadResult.TAKEN_BACK
             elif read.slot_epoch in mismatched:
                 result = self._refuse_or_keep(read)
-            elif read.ticket >= confirmed or read.deferred_at == applied or self._is_cold(read):
+            elif read.ticket >= confirmed or read.deferred_at == applied or self._must_pause(read, began_at):
                 result = ReadResult.DEFERRED
             elif now() > until:
                 result = self._on_budget_spent(read)
@@ -415,6 +417,9 @@ class Reads:
                 finish(read.caller)
         if machine.fetcher.is_cold:
             self._prefetch_pipelines()
+
+    def _must_pause(self, read: Read, now: float) -> bool:
+        return now < read.retry_at or self._is_cold(read)
 
     def _on_budget_spent(self, read: Read) -> ReadResult:
         """Costly reads wait for a turn, because here they would delay every read that arrives after them."""
