@@ -19,6 +19,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import redirect_stdout
 from functools import cache, partial
+from importlib import import_module
 from pathlib import Path
 from types import FunctionType
 
@@ -85,6 +86,8 @@ class Runner:
         return True
 
     def _find_functions(self) -> None:
+        for mutant in self._mutants:  # the tools' modules are imported on first use
+            import_module(".".join(mutant.path.with_suffix("").parts).removesuffix(".__init__"))
         gc.unfreeze()
         functions = (each for each in gc.get_objects() if type(each) is FunctionType)
         self._functions = {_place(function.__code__): function for function in functions}
@@ -171,7 +174,7 @@ def main(arguments: Iterable[str]) -> int:
     parser.add_argument("--count", type=int, default=100, help="the size of the sample")
     parser.add_argument("--cap", type=float, default=60, help="the CPU seconds after which a mutant has survived")
     parser.add_argument("--file-cap", type=float, default=600, help="the CPU seconds of tests to use from each file")
-    parser.add_argument("--since", metavar="COMMIT", help="mutate the lines of respkv/shard changed since this commit")
+    parser.add_argument("--since", metavar="COMMIT", help="mutate the lines of any package that changed since then")
     parser.add_argument("--only", default="", help="a regular expression that selects mutants of the sample by name")
     parser.add_argument("tests", nargs="*", default=TESTS, help="files or folders, instead of the usual ones")
     options = parser.parse_args(arguments)

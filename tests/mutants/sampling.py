@@ -71,7 +71,7 @@ class Mutant:
 def sample(seed: int, count: int, since: str | None = None) -> list[Mutant]:
     """Returns mutants at `count` positions. A smaller sample of the same seed is a prefix of a larger one.
 
-    With the commit `since`, they are in the lines of `respkv/shard` that have changed since then.
+    With the commit `since`, they are in the lines of `respkv` that have changed since then.
     """
     rng = random.Random(seed)
     if since is None:
@@ -91,7 +91,7 @@ def sample(seed: int, count: int, since: str | None = None) -> list[Mutant]:
 
 def _changed_lines(since: str) -> dict[Path, set[int]]:
     changed = {}
-    diff = subprocess.check_output(["git", "diff", "-U0", "--no-prefix", since, "--", "respkv/shard/*.py"], text=True)
+    diff = subprocess.check_output(["git", "diff", "-U0", "--no-prefix", since, "--", "respkv/*.py"], text=True)
     for line in diff.splitlines():
         if line.startswith("+++ "):
             lines = changed.setdefault(Path(line[4:]), set())

@@ -39,7 +39,7 @@ def measure(directory: Path, tests: list[str], passes: Callable[[str], bool], fi
         data_file=directory / "coverage.db",
         config_file=False,
         concurrency=["greenlet", "thread"],
-        include=[f"{Path('respkv', package).resolve()}/*" for package in ("shard", "keyspace")],
+        include=[f"{Path('respkv').resolve()}/*"],
     )
     tracer.load()
     tracer.start()
