@@ -38,6 +38,15 @@ def test_workers_that_find_data_share_an_entry_and_never_count_as_blocked(node, 
             assert sim.log_entries() == before + 1, take
 
 
+def test_a_group_read_without_block_shares_the_entry_of_the_write_before_it():
+    with Sim() as sim, sim.connect("a") as worker:
+        worker.pipeline("XGROUP CREATE jobs g 0 MKSTREAM")
+        before = sim.log_entries()
+        replies = worker.pipeline("XADD jobs 1-1 f v", "XREADGROUP GROUP g w STREAMS jobs >")
+        assert replies == [b"1-1", [[b"jobs", [[b"1-1", [b"f", b"v"]]]]]]
+        assert sim.log_entries() == before + 1
+
+
 def test_workers_are_queued_by_their_first_execution_in_their_order():
     with Sim() as sim:
         first, second, producer = (sim.connect("b") for _ in range(3))
