@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.families import CI_SEEDS, FAMILIES
+from tests.sim.families import CI_FAMILIES, CI_SEEDS, FAMILIES
 from tests.sim.simulation import run
 
 
-@pytest.mark.parametrize("seed", [first + offset for first, *_ in FAMILIES.values() for offset in range(CI_SEEDS)])
+@pytest.mark.parametrize("seed", [FAMILIES[name][0] + offset for name in CI_FAMILIES for offset in range(CI_SEEDS)])
 def test_a_seed_violates_no_invariant(seed: int) -> None:
     assert not run(seed).failure

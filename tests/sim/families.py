@@ -113,3 +113,6 @@ FAMILIES = {
         ),
     ),
 }
+
+# The first seeds of the others take three times as long, and run with their campaigns.
+CI_FAMILIES = [name for name in FAMILIES if name not in ("combinations", "corruption", "slow links")]

@@ -20,7 +20,7 @@ import pytest
 from respkv.shard.protocol.large_values import ChunkedApplier
 from tests.sim import __main__ as command_line
 from tests.sim.checks.catalog import Check, may_reach
-from tests.sim.families import CI_SEEDS, FAMILIES
+from tests.sim.families import CI_FAMILIES, CI_SEEDS, FAMILIES
 from tests.sim.loop import Worker
 from tests.sim.mutations.planting import MUTATIONS
 from tests.sim.parameters import (
@@ -50,7 +50,7 @@ def check_seeds(first: int, count: int, events: tuple[str, ...]) -> None:
     assert " seeds, 0 failed" in simulate("seeds", str(first), str(first + count), *events)
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", CI_FAMILIES)
 def test_the_first_seeds_of_a_family_violate_no_invariant(family: str) -> None:
     first, _, events = FAMILIES[family]
     check_seeds(first, CI_SEEDS, events[:1])
