@@ -26,7 +26,7 @@ from respkv.storage.engine import Reader
 
 EXAMINED_PAGES_MAX: Final = 1024
 FOLDED_PAGES_MAX: Final = 64
-_BY_NAME: Final = 1  # the tree order whose bounds come from members, or from groups and consumers
+_RENEWED: Final = 1  # the tree order whose bounds hold users' text: a sorted set's by score, or a stream's groups
 _LEAST_BOUNDS: Final[dict[int, Bound]] = {SORTED_SET | TREE_FLAG: (-inf, b""), STREAM | TREE_FLAG: FIRST}
 _SCORE: Final = Struct("<d")
 
@@ -72,7 +72,7 @@ def fold_tree(db: Db, collection_id: bytes, cursor: list[bytes]) -> list[bytes]:
         return []
     tree = _Tree(db, value, value.root)
     first = _LEAST_BOUNDS.get(value.root.type | TREE_FLAG)
-    if len(cursor) == 1 or first is None or not value.root.tops[_BY_NAME].numbers:
+    if len(cursor) == 1 or first is None or not value.root.tops[_RENEWED].numbers:
         number = tree.fold(int(cursor[0]) if len(cursor) == 1 else 0)
         return [b"%d" % number] if number else []
     if cursor:
@@ -125,24 +125,24 @@ class _Tree:
         return first
 
     def _renew_bound(self, steps: tuple[int, ...], at: int) -> None:
-        path, leaf = self._descend(_BY_NAME, (*steps, at))
+        path, leaf = self._descend(_RENEWED, (*steps, at))
         assert isinstance(leaf, Ranks | Rows)
         old = path[len(steps)][0].bounds[at]
         if len(leaf) and (new := leaf.own_bound(old)) != old:
-            node = self._rewrite(_BY_NAME, steps)
+            node = self._rewrite(_RENEWED, steps)
             assert isinstance(node, TreeNode)
             node.bounds[at] = new
 
     def _find(self, target: Bound) -> tuple[tuple[int, ...], Bound | None]:
         """Returns the steps to the leaf whose range has `target`, and the bound of the next leaf."""
-        node, steps, following = self._root.tops[_BY_NAME], list[int](), None
+        node, steps, following = self._root.tops[_RENEWED], list[int](), None
         while True:
             steps.append(at := bisect_right(node.bounds, target, 1) - 1)
             if at + 1 < len(node):
                 following = node.bounds[at + 1]
             if not node.height:
                 return tuple(steps), following
-            child = self._db.pages.child(self._root, _BY_NAME, node, at)
+            child = self._db.pages.child(self._root, _RENEWED, node, at)
             assert isinstance(child, TreeNode)
             node = child
 
